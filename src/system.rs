@@ -66,13 +66,13 @@ impl Entropy for SystemEntropy {
 #[derive(Clone, Debug, Default)]
 pub struct Tasks {
     tracker: TaskTracker,
-    stop: CancellationToken,
+    stop_signal: CancellationToken,
 }
 
 impl Tasks {
     /// Cancels every task at its next await point and waits for all of them to exit.
     pub async fn stop(&self) {
-        self.stop.cancel();
+        self.stop_signal.cancel();
         self.tracker.close();
         self.tracker.wait().await;
     }
@@ -80,7 +80,7 @@ impl Tasks {
 
 impl Spawn for Tasks {
     fn spawn(&self, task: BoxFuture<'static, ()>) {
-        let stop = self.stop.clone();
+        let stop = self.stop_signal.clone();
         self.tracker.spawn(async move {
             stop.run_until_cancelled(task).await;
         });

@@ -110,11 +110,11 @@ impl ListTokens {
 }
 
 fn render(body: &TokensBody) -> String {
-    let rows: Vec<Vec<String>> = body.tokens.iter().map(row).collect();
+    let rows: Vec<Vec<String>> = body.tokens.iter().map(token_row).collect();
     output::render_rows(&["ID", "NAME", "MAY", "CREATED", "EXPIRES", "BY"], &rows)
 }
 
-fn row(token: &TokenBody) -> Vec<String> {
+fn token_row(token: &TokenBody) -> Vec<String> {
     vec![
         token.id.clone(),
         display_key(token.name.as_bytes()),
@@ -262,7 +262,7 @@ mod tests {
 
     #[test]
     fn permissions_are_listed_in_words() {
-        let permissions = |revoked| row(&token("1", "shop", revoked))[2].clone();
+        let permissions = |revoked| token_row(&token("1", "shop", revoked))[2].clone();
         assert_eq!(permissions(false), "read every key, read a/");
         assert_eq!(permissions(true), "nothing: revoked");
     }

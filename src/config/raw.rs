@@ -56,6 +56,7 @@ pub struct RawSetting {
 /// All settings before validation, in table order, and any warnings about their sources.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RawConfig {
+    /// Each setting's unparsed text, and where it came from.
     pub stated: Vec<RawSetting>,
     pub warnings: Vec<String>,
     pub host_name: String,

@@ -31,19 +31,19 @@ pub(super) enum SettingValue {
 /// Reads settings and collects their problems. For an invalid setting, the methods return a
 /// placeholder so that validation can continue. The node never starts with a placeholder.
 pub(super) struct SettingReader<'a> {
-    pub(super) raw: &'a RawConfig,
+    pub(super) raw_config: &'a RawConfig,
     pub(super) problems: Vec<String>,
 }
 
 impl SettingReader<'_> {
     /// Derives the node number from the host name if `NODE_NUM=hostname`: `a3-0` is node 1.
     pub(super) fn node_from_host_name(&mut self) -> Option<u16> {
-        let text = self.raw.get(&table::NODE_NUM)?.text.as_deref()?;
+        let text = self.raw_config.get(&table::NODE_NUM)?.text.as_deref()?;
         if !text.trim().eq_ignore_ascii_case("hostname") {
             return None;
         }
 
-        let name = &self.raw.host_name;
+        let name = &self.raw_config.host_name;
         let ordinal = name.split('.').next().and_then(|host| host.rsplit_once('-'));
         let node = ordinal.and_then(|(_, ordinal)| ordinal.parse::<u16>().ok()?.checked_add(1));
         if node.is_none() {
@@ -62,7 +62,7 @@ impl SettingReader<'_> {
             return narrow_integer(number);
         }
 
-        let is_unset = self.raw.get(&table::NODE_NUM).is_some_and(|s| s.text.is_none());
+        let is_unset = self.raw_config.get(&table::NODE_NUM).is_some_and(|s| s.text.is_none());
         if is_unset && !seeds.is_empty() {
             self.problems.push(
                 "NODE_NUM must be set if SEEDS is set: each node needs its own number. \
@@ -150,7 +150,7 @@ impl SettingReader<'_> {
     /// Parses a setting. Returns `None` if it is invalid, or if it is unset and has no fixed
     /// default.
     pub(super) fn value(&mut self, setting: &'static Setting) -> Option<SettingValue> {
-        let RawSetting { text, origin, .. } = self.raw.get(setting)?;
+        let RawSetting { text, origin, .. } = self.raw_config.get(setting)?;
         let text = text.as_deref()?;
 
         let value = parse(setting.kind, text);

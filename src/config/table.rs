@@ -131,6 +131,7 @@ pub struct Setting {
     pub name: &'static str,
     pub kind: SettingKind,
     pub default: SettingDefault,
+    /// The description that users see.
     pub meaning: &'static str,
 }
 

@@ -17,8 +17,8 @@ use super::{Config, ConfigError, table};
 ///
 /// # Errors
 /// Returns all problems, one sentence each.
-pub fn validate(raw: &RawConfig) -> Result<Config, ConfigError> {
-    let mut reader = SettingReader { raw, problems: Vec::new() };
+pub fn validate(raw_config: &RawConfig) -> Result<Config, ConfigError> {
+    let mut reader = SettingReader { raw_config, problems: Vec::new() };
     let mut config = reader.read_config();
 
     check_conflicts(&config, &mut reader.problems);
@@ -26,7 +26,7 @@ pub fn validate(raw: &RawConfig) -> Result<Config, ConfigError> {
         return Err(ConfigError { problems: reader.problems });
     }
 
-    config.warnings = warnings(raw, &config);
+    config.warnings = warnings(raw_config, &config);
     Ok(config)
 }
 

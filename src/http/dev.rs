@@ -61,5 +61,5 @@ fn authorized_panel(api: &ApiState, request: &Request) -> Result<Arc<dyn DevPane
         return Err(Problem::new(Code::CrossSite, "only pages served by this node may use /dev"));
     }
 
-    api.dev.clone().ok_or_else(|| Problem::from_code(Code::NoSuchPage))
+    api.dev_panel.clone().ok_or_else(|| Problem::from_code(Code::NoSuchPage))
 }

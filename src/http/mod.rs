@@ -99,7 +99,7 @@ struct ApiState {
     traces: Arc<traces::RecentTraces>,
     change_progress: cluster::change::ProgressEstimator,
     /// The connection to `a3 dev`. `None` unless `a3 dev` started this node.
-    dev: Option<Arc<dyn DevPanel>>,
+    dev_panel: Option<Arc<dyn DevPanel>>,
 }
 
 /// The extractor through which a handler receives the shared state.
@@ -117,7 +117,7 @@ pub struct Service {
     /// headers.
     has_cors: bool,
     router: Router,
-    dev: Option<Arc<DevClients>>,
+    dev_clients: Option<Arc<DevClients>>,
 }
 
 impl Handler for Service {
@@ -125,7 +125,7 @@ impl Handler for Service {
         let is_http_1 = request.version() <= Version::HTTP_11;
         let hint_request = kv::route::RouteHintRequest::from_request(&request);
         let has_deadline = request.headers().contains_key(&A3_DEADLINE);
-        let dev = self.dev.as_ref().and_then(|dev| Some((dev, dev.on_request(&request)?)));
+        let dev = self.dev_clients.as_ref().and_then(|dev| Some((dev, dev.on_request(&request)?)));
 
         let mut response = self.route(request).await;
 
@@ -239,7 +239,7 @@ pub fn service(
         token_signer: options.tokens.clone(),
         traces,
         change_progress: cluster::change::ProgressEstimator::default(),
-        dev: options.dev.clone(),
+        dev_panel: options.dev.clone(),
     });
 
     let mut router = router(options).with_state(api.clone());
@@ -256,7 +256,7 @@ pub fn service(
         api,
         has_cors,
         router: router.layer(layer),
-        dev: DevClients::from_options(options),
+        dev_clients: DevClients::from_options(options),
     }
 }
 

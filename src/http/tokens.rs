@@ -109,7 +109,7 @@ async fn restore(
     let mut fields =
         JsonFields::from_body(&api.body_budget.read(request.into_body()).await?.bytes)?;
     let cluster = api.node.identity().cluster;
-    let entries = fields.take("tokens", None, "up to 100 tokens from GET /tokens", |value| {
+    let entries = fields.take_field("tokens", None, "up to 100 tokens from GET /tokens", |value| {
         let tokens: Vec<TokenBody> = serde_json::from_value(value).ok()?;
         if tokens.len() > TOKENS_PER_RESTORE_MAX {
             return None;
@@ -191,9 +191,9 @@ fn to_problem(error: &AccessError) -> Problem {
     match error {
         AccessError::Full(_) => problem(Code::TooManyTokens),
         AccessError::NotReady => problem(Code::NotReady),
-        AccessError::Unknown => problem(Code::NoSuchToken),
+        AccessError::UnknownToken => problem(Code::NoSuchToken),
         AccessError::Creator(_) => Problem::invalid_token(error.to_string()),
-        AccessError::Unconfirmed => problem(Code::Unavailable),
+        AccessError::CreatorUnconfirmed => problem(Code::Unavailable),
         AccessError::NotListed(informed) => unavailable(informed, 1),
         AccessError::NoMajority(informed) => {
             unavailable(informed, informed.required()).with_outcome(Outcome::Unknown)
@@ -269,14 +269,16 @@ struct WantedToken {
 
 fn parse_token_request(body: &[u8]) -> Result<(String, Grants, Option<Ttl>), Problem> {
     let mut fields = JsonFields::from_body(body)?;
-    let name = fields.take("name", None, "a string", |value| value.as_str().map(str::to_owned));
+    let name =
+        fields.take_field("name", None, "a string", |value| value.as_str().map(str::to_owned));
 
     let expected = "a list of at most 32 strings";
-    let mut prefixes = |name| fields.take(name, Some(Vec::new()), expected, parse_prefixes);
+    let mut prefixes = |name| fields.take_field(name, Some(Vec::new()), expected, parse_prefixes);
     let read = prefixes("read");
     let write = prefixes("write");
 
-    let mut flag = |name| fields.take(name, Some(false), "true or false", |value| value.as_bool());
+    let mut flag =
+        |name| fields.take_field(name, Some(false), "true or false", |value| value.as_bool());
     let metrics = flag("metrics");
     let admin = flag("admin");
 

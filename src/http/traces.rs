@@ -105,7 +105,7 @@ impl RecentTraces {
         requests.push_front(Arc::new(request));
     }
 
-    fn matching(&self, matches: impl Fn(&TracedRequest) -> bool) -> Vec<Arc<TracedRequest>> {
+    fn matching_traces(&self, matches: impl Fn(&TracedRequest) -> bool) -> Vec<Arc<TracedRequest>> {
         self.requests.lock().iter().filter(|request| matches(request)).cloned().collect()
     }
 }
@@ -151,7 +151,8 @@ async fn list(State(api): Api, uri: Uri) -> Result<Json<TracesBody>, Problem> {
     query.finish()?;
 
     let prefix = params.prefix.unwrap_or_default();
-    let requests = api.traces.matching(|request| request.key.as_bytes().starts_with(&prefix));
+    let requests =
+        api.traces.matching_traces(|request| request.key.as_bytes().starts_with(&prefix));
     Ok(Json(TracesBody { traces: requests.iter().map(|request| request.to_document()).collect() }))
 }
 
@@ -181,7 +182,7 @@ async fn trace(
 
     // Several clients may have used this ID. Prefer the client's own trace, and otherwise the
     // newest one that it may read.
-    let candidates = api.traces.matching(|traced| *traced.id.as_bytes() == *id);
+    let candidates = api.traces.matching_traces(|traced| *traced.id.as_bytes() == *id);
     let traced = candidates
         .iter()
         .min_by_key(|traced| (traced.sender != sender, check_access(&traced.key).is_err()));

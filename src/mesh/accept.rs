@@ -49,7 +49,7 @@ pub(super) struct AcceptedConnection {
     caller: CertifiedInstance,
     /// How many bytes of the HTTP/2 preface have yet to arrive, and the timer that closes the
     /// connection if they are late. `None` once the preface is complete.
-    pending_preface: Option<(usize, Pin<Box<Sleep>>)>,
+    preface_bytes_left: Option<(usize, Pin<Box<Sleep>>)>,
     _permit: OwnedSemaphorePermit,
 }
 
@@ -142,8 +142,8 @@ async fn establish_connection(
         },
     };
 
-    let pending_preface = Some((PREFACE_BYTES, Box::pin(sleep_until(deadline))));
-    Some(AcceptedConnection { stream, caller, pending_preface, _permit: permit })
+    let preface_bytes_left = Some((PREFACE_BYTES, Box::pin(sleep_until(deadline))));
+    Some(AcceptedConnection { stream, caller, preface_bytes_left, _permit: permit })
 }
 
 /// Accepts TCP connections up to the limit. If `accept` fails, for example because the process is
@@ -268,10 +268,10 @@ impl AsyncRead for AcceptedConnection {
         let before = buf.filled().len();
         let read = Pin::new(&mut self.stream).poll_read(cx, buf);
 
-        let Some((missing, timeout)) = &mut self.pending_preface else { return read };
+        let Some((missing, timeout)) = &mut self.preface_bytes_left else { return read };
         *missing = missing.saturating_sub(buf.filled().len() - before);
         if *missing == 0 {
-            self.pending_preface = None;
+            self.preface_bytes_left = None;
         } else if read.is_pending() && timeout.as_mut().poll(cx).is_ready() {
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }

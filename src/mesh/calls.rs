@@ -21,18 +21,31 @@ use super::wire::{self, CallMessage, proto, status};
 use super::{endpoint, message_size};
 
 pub(super) struct UnaryCalls {
-    shared: Arc<MeshContext>,
-    control: Channels,
-    proposals: Channels,
-    repair: Channels,
-    listings: Channels,
-    watches: Channels,
+    context: Arc<MeshContext>,
+    control_channels: Channels,
+    proposal_channels: Channels,
+    repair_channels: Channels,
+    listing_channels: Channels,
+    watch_channels: Channels,
 }
 
 impl UnaryCalls {
-    pub(super) fn new(shared: Arc<MeshContext>) -> Self {
-        let [control, proposals, repair, listings, watches] = <[Channels; 5]>::default();
-        Self { shared, control, proposals, repair, listings, watches }
+    pub(super) fn new(context: Arc<MeshContext>) -> Self {
+        let [
+            control_channels,
+            proposal_channels,
+            repair_channels,
+            listing_channels,
+            watch_channels,
+        ] = <[Channels; 5]>::default();
+        Self {
+            context,
+            control_channels,
+            proposal_channels,
+            repair_channels,
+            listing_channels,
+            watch_channels,
+        }
     }
 
     /// Sends a request to an address and returns the reply. If `instance` is given, the receiving
@@ -46,13 +59,13 @@ impl UnaryCalls {
         deadline: Instant,
     ) -> Result<PeerReply, PeerError> {
         let (channels, bytes) = self.channels_for(&request);
-        let pooled = channels.get_or_create(address, &self.shared)?;
+        let pooled = channels.get_or_create(address, &self.context)?;
         let _permits = pooled.reserve(bytes)?;
 
         let call = Box::pin(self.call_on(&pooled, instance, request));
-        let is_repair = std::ptr::eq(channels, &self.repair);
+        let is_repair = std::ptr::eq(channels, &self.repair_channels);
         let result = if is_repair {
-            pooled.progress.timeout_when_stalled(deadline, call).await
+            pooled.received_bytes.timeout_when_stalled(deadline, call).await
         } else {
             timeout_at(deadline, call).await.ok()
         };
@@ -66,10 +79,10 @@ impl UnaryCalls {
         request: PeerRequest,
     ) -> Result<PeerReply, PeerError> {
         let sent_at = Instant::now();
-        let handler = self.shared.handler().ok_or(PeerError::Unreachable)?;
+        let handler = self.context.handler().ok_or(PeerError::Unreachable)?;
         let mut client = endpoint::client(pooled.channel.clone());
         let header = Some(wire::write_header(&handler.header(instance), instance));
-        let metrics = &self.shared.metrics;
+        let metrics = &self.context.metrics;
 
         /// Makes one unary gRPC call. For repair calls, the two extra arguments name the `Metrics`
         /// methods that record the sizes of the request and the reply.
@@ -123,7 +136,7 @@ impl UnaryCalls {
             PeerRequest::Changes { .. } => send!(changes(ChangesRequest)),
         };
 
-        let admitted = self.shared.admit_reply(header, instance, sent_at);
+        let admitted = self.context.admit_reply(header, instance, sent_at);
         let result = admitted.and_then(|()| Ok(reply?));
         match (result, request) {
             // The reply is invalid or comes from the wrong instance. The peer may still have
@@ -140,7 +153,7 @@ impl UnaryCalls {
     fn channels_for(&self, request: &PeerRequest) -> (&Channels, usize) {
         match request {
             PeerRequest::Propose { proposal, trace, .. } => {
-                (&self.proposals, message_size::proposal_size(proposal, trace.as_deref()))
+                (&self.proposal_channels, message_size::proposal_size(proposal, trace.as_deref()))
             }
             PeerRequest::GetChunkHash { .. }
             | PeerRequest::FetchRange(_)
@@ -148,10 +161,14 @@ impl UnaryCalls {
             | PeerRequest::FetchSlot { .. }
             | PeerRequest::FetchResults { .. }
             | PeerRequest::Purge { .. }
-            | PeerRequest::Converge { .. } => (&self.repair, message_size::repair_size(request)),
-            PeerRequest::Scan { .. } => (&self.listings, message_size::SCAN_CALL_BYTES_MAX),
-            PeerRequest::Changes { ask, .. } => (&self.watches, message_size::changes_size(ask)),
-            _ => (&self.control, 0),
+            | PeerRequest::Converge { .. } => {
+                (&self.repair_channels, message_size::repair_size(request))
+            }
+            PeerRequest::Scan { .. } => (&self.listing_channels, message_size::SCAN_CALL_BYTES_MAX),
+            PeerRequest::Changes { ask, .. } => {
+                (&self.watch_channels, message_size::changes_size(ask))
+            }
+            _ => (&self.control_channels, 0),
         }
     }
 }

@@ -16,7 +16,7 @@ use tonic::transport::Channel;
 
 use super::context::MeshContext;
 use super::endpoint::{self, STREAMS_MAX};
-use super::progress::Progress;
+use super::progress::ReceivedByteCounter;
 
 /// Holds up to [`channels_max`](super::Options::channels_max) connections, and evicts the least
 /// recently used one when it is full.
@@ -43,12 +43,12 @@ impl OpenChannels {
 #[derive(Clone)]
 pub(super) struct PooledChannel {
     pub(super) channel: Channel,
-    pub(super) progress: Progress,
+    pub(super) received_bytes: ReceivedByteCounter,
     limits: Arc<ChannelLimits>,
 }
 
 struct ChannelLimits {
-    calls: Semaphore,
+    call_permits: Semaphore,
     bytes: Semaphore,
     bytes_max: usize,
 }
@@ -84,18 +84,22 @@ impl Channels {
 impl PooledChannel {
     fn new(address: &str, shared: &MeshContext) -> Result<Self, PeerError> {
         let options = &shared.options;
-        let progress = Progress::default();
+        let received_bytes = ReceivedByteCounter::default();
         let channel =
             endpoint::endpoint(address, options, &shared.spawn, CancellationToken::new())?
-                .connect_with_connector_lazy(endpoint::connector(options, None, progress.clone()));
+                .connect_with_connector_lazy(endpoint::connector(
+                    options,
+                    None,
+                    received_bytes.clone(),
+                ));
 
         let bytes_max = options.bytes_in_flight_max.min(Semaphore::MAX_PERMITS);
         let limits = ChannelLimits {
-            calls: Semaphore::new(STREAMS_MAX as usize),
+            call_permits: Semaphore::new(STREAMS_MAX as usize),
             bytes: Semaphore::new(bytes_max),
             bytes_max,
         };
-        Ok(Self { channel, progress, limits: Arc::new(limits) })
+        Ok(Self { channel, received_bytes, limits: Arc::new(limits) })
     }
 
     /// Reserves capacity for a call of `bytes` until the permits are dropped. An idle connection
@@ -107,7 +111,7 @@ impl PooledChannel {
         let limits = &*self.limits;
         // The count fits in a `u32`, because no message is longer than 4 GiB.
         let bytes = u32::try_from(bytes.min(limits.bytes_max)).unwrap_or(u32::MAX);
-        match (limits.calls.try_acquire(), limits.bytes.try_acquire_many(bytes)) {
+        match (limits.call_permits.try_acquire(), limits.bytes.try_acquire_many(bytes)) {
             (Ok(call), Ok(bytes)) => Ok([call, bytes]),
             _ => Err(PeerError::Overloaded),
         }

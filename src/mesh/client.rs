@@ -32,9 +32,9 @@ const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
 /// the mesh first, pass it to the node, and then call [`MeshPeers::bind`]. The reference to the
 /// node is weak, so dropping the node frees both.
 pub struct MeshPeers {
-    shared: Arc<MeshContext>,
+    context: Arc<MeshContext>,
     peers: RwLock<BTreeMap<NodeNum, Arc<Peer>>>,
-    calls: Arc<UnaryCalls>,
+    unary_calls: Arc<UnaryCalls>,
 }
 
 impl MeshPeers {
@@ -54,8 +54,8 @@ impl MeshPeers {
             metrics: Metrics::default(),
         });
         let peers = Arc::new(Self {
-            calls: Arc::new(UnaryCalls::new(shared.clone())),
-            shared: shared.clone(),
+            unary_calls: Arc::new(UnaryCalls::new(shared.clone())),
+            context: shared.clone(),
             peers: RwLock::default(),
         });
 
@@ -66,7 +66,7 @@ impl MeshPeers {
     /// Attaches the mesh to its node. Nothing is sent until then: requests to known members are
     /// queued, and all others fail with `Unreachable`. Only the first call has any effect.
     pub fn bind(&self, handler: Weak<dyn PeerHandler>) {
-        if self.shared.handler.set(handler).is_err() {
+        if self.context.handler.set(handler).is_err() {
             tracing::error!("the mesh client is already bound to a node");
         }
     }
@@ -77,9 +77,9 @@ impl MeshPeers {
 
     /// Sends a call to the local replica, through the same handler as a remote call.
     fn send_locally(&self, call: ReplicaCall, reply_to: ReplyTo) {
-        match self.shared.handler() {
+        match self.context.handler() {
             Some(handler) => {
-                handler.deliver(self.shared.me, None, smallvec![Delivery { call, reply_to }])
+                handler.deliver(self.context.me, None, smallvec![Delivery { call, reply_to }])
             }
             None => reply_to.send(Err(PeerError::Unreachable)),
         }
@@ -88,7 +88,7 @@ impl MeshPeers {
 
 impl Peers for MeshPeers {
     fn send(&self, to: NodeNum, call: ReplicaCall, reply_to: ReplyTo) {
-        if to == self.shared.me {
+        if to == self.context.me {
             return self.send_locally(call, reply_to);
         }
 
@@ -97,7 +97,7 @@ impl Peers for MeshPeers {
             None => Err((reply_to, PeerError::Unreachable)),
         };
         if let Err((reply_to, error)) = result {
-            self.shared.metrics.record_failure(&error);
+            self.context.metrics.record_failure(&error);
             reply_to.send(Err(error));
         }
     }
@@ -109,7 +109,7 @@ impl Peers for MeshPeers {
         deadline: Instant,
     ) -> BoxFuture<'static, Result<PeerReply, PeerError>> {
         let target = match to {
-            Destination::Member(node) if node == self.shared.me => {
+            Destination::Member(node) if node == self.context.me => {
                 return Box::pin(self.call_locally(request, deadline));
             }
             Destination::Member(node) => {
@@ -118,7 +118,7 @@ impl Peers for MeshPeers {
                     && let Some(peer) = peer.as_ref().filter(|peer| peer.accepts_proposals())
                 {
                     let peer = Arc::clone(peer);
-                    let shared = Arc::clone(&self.shared);
+                    let shared = Arc::clone(&self.context);
                     return Box::pin(async move {
                         peer.forward_proposal(request, bytes, deadline, &shared.options).await
                     });
@@ -130,7 +130,7 @@ impl Peers for MeshPeers {
             Destination::Address(address) => Some((address, None)),
         };
 
-        let calls = self.calls.clone();
+        let calls = self.unary_calls.clone();
         Box::pin(async move {
             let (address, instance) = target.ok_or(PeerError::Unreachable)?;
             calls.call(&address, instance, request, deadline).await
@@ -138,14 +138,14 @@ impl Peers for MeshPeers {
     }
 
     fn set_peer(&self, node: NodeNum, instance: InstanceId, mesh_address: &str) {
-        if node == self.shared.me {
+        if node == self.context.me {
             return;
         }
 
         let target = PeerAddress { instance, address: mesh_address.to_owned() };
         if let Some(peer) = self.peer(node) {
             let lost = peer.set_target(target);
-            return self.shared.fail_requests(lost, &PeerError::Lost);
+            return self.context.fail_requests(lost, &PeerError::Lost);
         }
 
         let mut peers = self.peers.write();
@@ -153,22 +153,22 @@ impl Peers for MeshPeers {
             // Another task has added the peer in the meantime.
             drop(peers);
             let lost = peer.set_target(target);
-            return self.shared.fail_requests(lost, &PeerError::Lost);
+            return self.context.fail_requests(lost, &PeerError::Lost);
         }
 
-        let options = &self.shared.options;
+        let options = &self.context.options;
         let pending = PendingRequests::new(options.bytes_in_flight_max, options.request_timeout);
         let peer = Arc::new(Peer::new(node, target, pending));
         peers.insert(node, peer.clone());
         drop(peers);
 
-        self.shared.spawn.spawn(Box::pin(link::maintain_link(peer, self.shared.clone())));
+        self.context.spawn.spawn(Box::pin(link::maintain_link(peer, self.context.clone())));
     }
 
     /// Optimistically returns true during the first connection attempt after `set_peer`. Returns
     /// false for an unknown node.
     fn is_connected(&self, to: NodeNum) -> bool {
-        to == self.shared.me || self.peer(to).is_some_and(|peer| peer.is_connected())
+        to == self.context.me || self.peer(to).is_some_and(|peer| peer.is_connected())
     }
 
     fn addresses_of(&self, seed: &str) -> Vec<String> {
@@ -182,7 +182,7 @@ impl MeshPeers {
         request: PeerRequest,
         deadline: Instant,
     ) -> impl Future<Output = Result<PeerReply, PeerError>> + use<> {
-        let handler = self.shared.handler();
+        let handler = self.context.handler();
         async move {
             let handler = handler.ok_or(PeerError::Unreachable)?;
             let header = handler.header(None);
@@ -196,12 +196,12 @@ impl MeshPeers {
         let now = Instant::now();
         for peer in peers {
             let (overdue, is_up) = peer.take_overdue(now);
-            self.shared.fail_requests(overdue.sent, &PeerError::TimedOut);
+            self.context.fail_requests(overdue.sent, &PeerError::TimedOut);
 
             // Do not report `TimedOut` for queued requests: callers need to know that they were
             // never sent.
             let unsent = if is_up { PeerError::Overloaded } else { PeerError::Unreachable };
-            self.shared.fail_requests(overdue.queued, &unsent);
+            self.context.fail_requests(overdue.queued, &unsent);
         }
     }
 }

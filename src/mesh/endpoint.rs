@@ -20,7 +20,7 @@ use tonic::transport::{Channel, Endpoint};
 use tower::{BoxError, Service, service_fn};
 
 use super::Options;
-use super::progress::Progress;
+use super::progress::ReceivedByteCounter;
 use super::resolver::Resolver;
 use super::wire::proto::mesh_client::MeshClient;
 use crate::security::{HandshakeError, TlsStream};
@@ -39,12 +39,12 @@ pub(super) type MeshStream = Either<TcpStream, TlsStream>;
 struct ConnectionExecutor {
     spawn: Arc<dyn Spawn>,
     /// Stops the tasks early. Otherwise, an idle stream would keep its connection open forever.
-    cancel: CancellationToken,
+    cancel_signal: CancellationToken,
 }
 
 impl hyper::rt::Executor<Pin<Box<dyn Future<Output = ()> + Send>>> for ConnectionExecutor {
     fn execute(&self, task: Pin<Box<dyn Future<Output = ()> + Send>>) {
-        let task = self.cancel.clone().run_until_cancelled_owned(task);
+        let task = self.cancel_signal.clone().run_until_cancelled_owned(task);
         self.spawn.spawn(Box::pin(async { task.await.unwrap_or(()) }));
     }
 }
@@ -67,7 +67,7 @@ pub(super) fn endpoint(
         .keep_alive_while_idle(true)
         .initial_stream_window_size(options.stream_window_bytes)
         .initial_connection_window_size(options.connection_window_bytes)
-        .executor(ConnectionExecutor { spawn: spawn.clone(), cancel }))
+        .executor(ConnectionExecutor { spawn: spawn.clone(), cancel_signal: cancel }))
 }
 
 /// Returns a connector for an [`endpoint`]. With TLS, it connects only to a member of the cluster,
@@ -78,7 +78,7 @@ pub(super) fn endpoint(
 pub(super) fn connector(
     options: &Options,
     expected: Option<InstanceId>,
-    progress: Progress,
+    progress: ReceivedByteCounter,
 ) -> impl Service<
     Uri,
     Response = TokioIo<impl AsyncRead + AsyncWrite + Send + Unpin + use<>>,
@@ -152,7 +152,7 @@ mod tests {
 
     use super::*;
     use crate::mesh::wire::proto;
-    use crate::mesh::wire::replica::{self, LastTopology};
+    use crate::mesh::wire::replica::{self, TopologyCache};
 
     #[tokio::test]
     async fn outgoing_connection_does_not_occupy_a_port() {
@@ -200,7 +200,7 @@ mod tests {
         let reply = replica::write_reply(
             1,
             Ok(ReplicaReply::Promised(Box::new(promise))),
-            &mut LastTopology::default(),
+            &mut TopologyCache::default(),
         );
         let message = proto::Replies { header: None, replies: vec![reply], ..Default::default() };
         assert!((2 * VALUE_BYTES_CEILING..MESSAGE_BYTES_CEILING).contains(&message.encoded_len()));

@@ -56,7 +56,7 @@ const TOPOLOGY_BYTES: usize = 32 * 1024;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct MessageSize {
     /// The size of the records' contents, which selects the stream for small or for large values.
-    pub(super) content: usize,
+    pub(super) content_bytes: usize,
     /// The total size, including overhead.
     pub(super) bytes: usize,
 }
@@ -78,7 +78,7 @@ pub(super) fn call_size(call: &ReplicaCall) -> MessageSize {
 
     let extra = extra + trace_size(call.trace.as_deref());
     MessageSize {
-        content,
+        content_bytes: content,
         bytes: REQUEST_OVERHEAD_BYTES + call.request.key().as_bytes().len() + content + extra,
     }
 }
@@ -104,7 +104,7 @@ pub(super) fn reply_size(result: &ReplicaResult) -> MessageSize {
         _ => (0, 0),
     };
 
-    MessageSize { content, bytes: REPLY_OVERHEAD_BYTES + content + extra }
+    MessageSize { content_bytes: content, bytes: REPLY_OVERHEAD_BYTES + content + extra }
 }
 
 /// Returns the size of a proposal in bytes.
@@ -183,7 +183,7 @@ mod tests {
     use super::*;
     use crate::mesh::stream::pending::Lane;
     use crate::mesh::tests::{accept, promised};
-    use crate::mesh::wire::replica::{self, LastTopology};
+    use crate::mesh::wire::replica::{self, TopologyCache};
     use crate::mesh::wire::tests::propose::proposal;
     use crate::mesh::wire::tests::tree::{leaf_comparison, spans};
     use crate::mesh::wire::tests::{call, replica_result, topology, trace};
@@ -208,7 +208,7 @@ mod tests {
         #[test]
         fn replies_fit_computed_size(id: u64, result in replica_result()) {
             let size = reply_size(&result);
-            let reply = replica::write_reply(id, result, &mut LastTopology::default());
+            let reply = replica::write_reply(id, result, &mut TopologyCache::default());
             prop_assert!(reply.encoded_len() + LIST_ITEM_OVERHEAD <= size.bytes);
         }
 
@@ -315,7 +315,7 @@ mod tests {
     #[test]
     fn register_records_determine_lane() {
         let half = SMALL_VALUE_BYTES_MAX / 2 + 1;
-        let lane = |size: MessageSize| Lane::for_size(size.content);
+        let lane = |size: MessageSize| Lane::for_size(size.content_bytes);
         assert_eq!(lane(call_size(&accept("k", vec![0; SMALL_VALUE_BYTES_MAX]))), Lane::Small);
         assert_eq!(lane(call_size(&accept("k", vec![0; SMALL_VALUE_BYTES_MAX + 1]))), Lane::Large);
 

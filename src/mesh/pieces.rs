@@ -113,7 +113,7 @@ impl Reassembler {
     }
 
     /// Turns a stream that may contain pieces into a stream of complete messages.
-    pub(super) fn join<M: SplittableMessage>(
+    pub(super) fn reassemble<M: SplittableMessage>(
         self: &Arc<Self>,
         incoming: impl Stream<Item = Result<M, Status>> + Send + 'static,
     ) -> BoxStream<'static, Result<M, Status>> {
@@ -213,12 +213,12 @@ mod tests {
         for (reads_pieces, count) in [(true, 6), (false, 1)] {
             assert_eq!(split_into_pieces(huge(), reads_pieces).count().await, count);
             let mut joined =
-                Reassembler::new(1).join(split_into_pieces(huge(), reads_pieces).map(Ok));
+                Reassembler::new(1).reassemble(split_into_pieces(huge(), reads_pieces).map(Ok));
             assert!(joined.next().await.unwrap().unwrap() == huge());
         }
 
         let mut incomplete =
-            Reassembler::new(1).join(split_into_pieces(huge(), true).skip(1).map(Ok));
+            Reassembler::new(1).reassemble(split_into_pieces(huge(), true).skip(1).map(Ok));
         assert!(incomplete.next().await.unwrap().is_err());
     }
 
@@ -228,16 +228,17 @@ mod tests {
         twice.requests.extend(huge().requests);
         assert_eq!(split_into_pieces(twice.clone(), true).count().await, 7);
 
-        let mut joined = Reassembler::new(1).join(split_into_pieces(twice.clone(), true).map(Ok));
+        let mut joined =
+            Reassembler::new(1).reassemble(split_into_pieces(twice.clone(), true).map(Ok));
         assert!(joined.next().await.unwrap().unwrap() == twice);
     }
 
     #[tokio::test(start_paused = true)]
     async fn value_waits_for_another_one_until_that_stalls() {
         let limit = Reassembler::new(1);
-        let mut first =
-            limit.join(split_into_pieces(huge(), true).take(1).chain(stream::pending()).map(Ok));
-        let mut second = limit.join(split_into_pieces(huge(), true).map(Ok));
+        let mut first = limit
+            .reassemble(split_into_pieces(huge(), true).take(1).chain(stream::pending()).map(Ok));
+        let mut second = limit.reassemble(split_into_pieces(huge(), true).map(Ok));
 
         assert!(first.next().now_or_never().is_none());
         assert!(second.next().now_or_never().is_none());

@@ -20,9 +20,9 @@ const DEADLINE_OVERRUN_MAX: Duration = Duration::from_secs(3600);
 
 /// The number of bytes received on a connection.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Progress(Arc<AtomicU64>);
+pub(super) struct ReceivedByteCounter(Arc<AtomicU64>);
 
-impl Progress {
+impl ReceivedByteCounter {
     /// Wraps a connection, so that its incoming bytes count as progress.
     pub(super) fn counting_reader<S: AsyncRead>(
         self,
@@ -71,7 +71,7 @@ mod tests {
     /// finished, and how many seconds it took.
     async fn read(bytes_per_second: usize) -> (bool, u64) {
         let (near, mut far) = duplex(1 << 20);
-        let progress = Progress::default();
+        let progress = ReceivedByteCounter::default();
         let started_at = Instant::now();
         let mut near = progress.clone().counting_reader(near);
         let mut buffer = vec![0; 1 << 20];

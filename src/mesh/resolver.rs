@@ -31,14 +31,14 @@ type LookupFn = dyn Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync;
 /// Resolves host names for an `HttpConnector`.
 #[derive(Clone)]
 pub struct Resolver {
-    names: Arc<Mutex<BTreeMap<String, watch::Sender<CacheEntry>>>>,
+    cache: Arc<Mutex<BTreeMap<String, watch::Sender<CacheEntry>>>>,
     look_up: Arc<LookupFn>,
 }
 
 #[derive(Default)]
 struct CacheEntry {
     addresses: Vec<SocketAddr>,
-    is_running: bool,
+    is_lookup_running: bool,
     /// What went wrong, if the last lookup failed or was slow.
     last_problem: Option<String>,
 }
@@ -47,7 +47,7 @@ impl Resolver {
     /// Returns the process-wide resolver, which delegates lookups to the operating system.
     pub fn shared() -> Self {
         static SHARED: LazyLock<Resolver> = LazyLock::new(|| Resolver {
-            names: Arc::default(),
+            cache: Arc::default(),
             look_up: Arc::new(|name| Ok((name, 0).to_socket_addrs()?.collect())),
         });
         SHARED.clone()
@@ -85,7 +85,7 @@ impl Resolver {
         } else {
             REFRESH_TIMEOUT
         };
-        timeout(wait, entry.wait_for(|entry| !entry.is_running)).await.ok();
+        timeout(wait, entry.wait_for(|entry| !entry.is_lookup_running)).await.ok();
 
         let entry = entry.borrow();
         if !entry.addresses.is_empty() {
@@ -97,7 +97,7 @@ impl Resolver {
     /// Starts a lookup, unless one is already running for this name.
     #[expect(clippy::disallowed_methods, reason = "getaddrinfo is a blocking call")]
     fn start_lookup(&self, name: &str) -> watch::Receiver<CacheEntry> {
-        let mut names = self.names.lock();
+        let mut names = self.cache.lock();
         if names.len() >= CACHED_NAMES_MAX {
             names.clear();
         }
@@ -105,7 +105,7 @@ impl Resolver {
         let entry = names.entry(name.to_owned()).or_default().clone();
         let receiver = entry.subscribe();
         let was_idle =
-            entry.send_if_modified(|entry| !std::mem::replace(&mut entry.is_running, true));
+            entry.send_if_modified(|entry| !std::mem::replace(&mut entry.is_lookup_running, true));
         if !was_idle {
             return receiver;
         }
@@ -121,7 +121,7 @@ impl Resolver {
             sender.send_modify(|entry| entry.finish_lookup(&name, found, started_at.elapsed()));
         });
         if thread.is_err() {
-            entry.send_modify(|entry| entry.is_running = false);
+            entry.send_modify(|entry| entry.is_lookup_running = false);
         }
         receiver
     }
@@ -150,7 +150,7 @@ impl CacheEntry {
             tracing::warn!(name, trouble, "a DNS lookup failed or was slow");
         }
         self.last_problem = trouble;
-        self.is_running = false;
+        self.is_lookup_running = false;
     }
 }
 
@@ -179,7 +179,7 @@ mod tests {
             let found = if name == "all" { ["10.0.0.2", "10.0.0.1"] } else { ["10.0.0.1", "::1"] };
             Ok(found.map(|ip| SocketAddr::new(ip.parse().unwrap(), 0)).to_vec())
         });
-        let resolver = Resolver { names: Arc::default(), look_up };
+        let resolver = Resolver { cache: Arc::default(), look_up };
 
         resolver.look_up_seeds(&["all:7".into(), "one:7".into()]).await;
         assert_eq!(resolver.addresses_of("all:7"), ["10.0.0.1:7", "10.0.0.2:7"]);
@@ -193,7 +193,7 @@ mod tests {
         let (answer, answers) = std::sync::mpsc::channel();
         let answers = Mutex::new(answers);
         let look_up = Arc::new(move |_: &str| answers.lock().recv().map_err(io::Error::other)?);
-        let resolver = Resolver { names: Arc::default(), look_up };
+        let resolver = Resolver { cache: Arc::default(), look_up };
         let [old, new] = [1, 2].map(|number| vec![SocketAddr::from(([10, 0, 0, number], 0))]);
 
         assert!(timeout(Duration::from_millis(1), resolver.resolve("n1")).await.is_err());

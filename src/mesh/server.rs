@@ -45,13 +45,13 @@ pub async fn serve(
         handler,
         links: Arc::default(),
         reassembler: Reassembler::new(options.arriving_bytes_max),
-        bounds: BufferLimits {
+        buffer_limits: BufferLimits {
             in_flight_max: options.requests_in_flight_max,
             bytes_max: options.bytes_in_flight_max,
         },
         proposals_max: options.proposals_in_flight_max,
         metrics: Arc::new(Metrics::default()),
-        stop: stop.clone(),
+        shutdown: stop.clone(),
     };
     let service = MeshServer::new(mesh).max_decoding_message_size(MESSAGE_BYTES_CEILING);
 
@@ -83,10 +83,10 @@ struct MeshService {
     handler: Arc<dyn PeerHandler>,
     links: Arc<LinkRegistry>,
     reassembler: Arc<Reassembler>,
-    bounds: BufferLimits,
+    buffer_limits: BufferLimits,
     proposals_max: usize,
     metrics: Arc<Metrics>,
-    stop: CancellationToken,
+    shutdown: CancellationToken,
 }
 
 impl MeshService {
@@ -99,7 +99,7 @@ impl MeshService {
         } else {
             Lane::Small
         };
-        self.links.register_stream(text(LINK_HEADER), lane, self.bounds)
+        self.links.register_stream(text(LINK_HEADER), lane, self.buffer_limits)
     }
 
     /// Starts handling the requests on an incoming stream, and returns the stream of replies.
@@ -111,10 +111,10 @@ impl MeshService {
         let replies = ServedStream {
             guard: self.register_stream(request.metadata()),
             caller: CertifiedInstance::from_extensions(request.extensions()),
-            incoming: self.reassembler.join(request.into_inner()),
+            incoming: self.reassembler.reassemble(request.into_inner()),
             handler: self.handler.clone(),
             metrics: self.metrics.clone(),
-            stop: Box::pin(self.stop.clone().cancelled_owned()),
+            shutdown: Box::pin(self.shutdown.clone().cancelled_owned()),
             state: StreamState::default(),
             proposals: ServedProposals::new(proposals_max),
         };

@@ -28,17 +28,18 @@ use tokio::time::Instant;
 use uuid::Uuid;
 
 use crate::Node;
-use crate::access::AccessTokens;
+use crate::access::{AccessError, AccessTokens};
 use crate::clock::{NodeClock, WallClock};
 use crate::kv::batch::BatchError;
 use crate::kv::conditional::ConditionalWrites;
-use crate::kv::coordinator::Coordinator;
+use crate::kv::coordinator::{Coordinator, SkipReason};
 use crate::kv::import::LineRefusal;
 use crate::kv::request::{Failure, FailureKind, Get, ReadPurpose, ReadResult};
 use crate::listing::{Lister, ListingFailure};
 use crate::parts::NodeParts;
 use crate::peers::gossip::Gossip;
 use crate::repair::operations::OperationView;
+use crate::report::repair::RepairRefused;
 use crate::report::self_report::SelfReport;
 use crate::report::stop::StopView;
 use crate::shared::directory::{Liveness, MemberDirectory, MemberEntry};
@@ -52,6 +53,13 @@ use crate::topology::consensus::TopologyConsensus;
 use crate::topology::views::{PlanView, RecoveryView};
 use crate::trace::Recorder;
 use crate::watch::{ActiveWatch, WatchError, Watches};
+
+#[doc(hidden)]
+impl AccessError {
+    pub const Unknown: Self = Self::UnknownToken;
+
+    pub const Unconfirmed: Self = Self::CreatorUnconfirmed;
+}
 
 #[doc(hidden)]
 impl AccessTokens {
@@ -127,6 +135,8 @@ impl FailureKind {
     pub fn is_answer(self) -> bool {
         self.is_normal_result()
     }
+
+    pub const KeyReused: Self = Self::IdempotencyKeyReused;
 }
 
 #[doc(hidden)]
@@ -333,6 +343,8 @@ impl PeerHealthTable {
 #[doc(hidden)]
 impl ReadPurpose {
     pub const Part: Self = Self::Range;
+
+    pub const Copies: Self = Self::CompareCopies;
 }
 
 #[doc(hidden)]
@@ -340,6 +352,11 @@ impl Recorder {
     pub fn respond(&self, status: u16, detail: &str) {
         self.record_response(status, detail)
     }
+}
+
+#[doc(hidden)]
+impl RepairRefused {
+    pub const TooMany: Self = Self::TooManyRunning;
 }
 
 #[doc(hidden)]
@@ -368,6 +385,11 @@ impl SelfReport {
     pub fn info(&self, stamp: InfoVersion) -> NodeInfo {
         self.node_info(stamp)
     }
+}
+
+#[doc(hidden)]
+impl SkipReason {
+    pub const Changed: Self = Self::ValueChanged;
 }
 
 #[doc(hidden)]

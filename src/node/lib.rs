@@ -58,7 +58,7 @@ use listing::Lister;
 pub use options::Options;
 use parts::NodeParts;
 pub use parts::Ports;
-use peers::callers::Callers;
+use peers::callers::CallerTracker;
 use peers::gossip::Gossip;
 use repair::anti_entropy::AntiEntropy;
 use repair::handoff::Handoff;
@@ -98,7 +98,7 @@ pub struct Node {
     conditional: Arc<ConditionalWrites>,
     replica: Arc<Replica>,
     consensus: Arc<TopologyConsensus>,
-    transfer: Arc<SlotTransfer>,
+    slot_transfer: Arc<SlotTransfer>,
     rollback: Arc<RollbackDetector>,
     change_driver: Arc<ChangeDriver>,
     lister: Lister,
@@ -110,11 +110,11 @@ pub struct Node {
     purge: Arc<Purge>,
     operations: Arc<Operations>,
     access: Arc<AccessTokens>,
-    callers: Callers,
+    callers: CallerTracker,
     last_majority_check: LastMajorityCheck,
     was_joining_or_leaving: AtomicBool,
     /// The cluster ID, cached because every message header includes it. It never changes once set.
-    cluster: OnceLock<ClusterId>,
+    cluster_id: OnceLock<ClusterId>,
 }
 
 impl Node {
@@ -134,7 +134,7 @@ impl Node {
         let replica = Replica::new(&parts);
         let anti_entropy = AntiEntropy::new(&parts);
         let consensus = TopologyConsensus::new(&parts);
-        let transfer = SlotTransfer::new(&parts, &consensus, {
+        let slot_transfer = SlotTransfer::new(&parts, &consensus, {
             let replica = Arc::clone(&replica);
             move || replica.drain_older_epochs()
         });
@@ -146,7 +146,7 @@ impl Node {
             lister: Lister::new(&parts, &coordinator, &consensus),
             watches: Watches::new(&parts, &consensus),
             rollback: RollbackDetector::new(&parts),
-            change_driver: ChangeDriver::new(&parts, &consensus, &transfer, &access),
+            change_driver: ChangeDriver::new(&parts, &consensus, &slot_transfer, &access),
             bootstrap: Bootstrap::new(&parts),
             gossip: Gossip::new(&parts, Box::new(move |timestamp| report.node_info(timestamp))),
             purge: Purge::new(&parts, &replica, &conditional, &anti_entropy),
@@ -154,15 +154,15 @@ impl Node {
             conditional,
             replica,
             consensus,
-            transfer,
+            slot_transfer,
             self_report,
             anti_entropy,
             operations: Arc::default(),
             access,
-            callers: Callers::default(),
+            callers: CallerTracker::default(),
             last_majority_check: LastMajorityCheck::default(),
             was_joining_or_leaving: AtomicBool::default(),
-            cluster: OnceLock::new(),
+            cluster_id: OnceLock::new(),
             parts,
         });
 
@@ -228,9 +228,11 @@ impl Node {
             // Tokens may have been revoked while this node was down.
             self.access.start().await;
         }
-        self.transfer.rebuild().await?;
-        self.parts.spawn.spawn(Box::pin(Arc::clone(&self.transfer).follow_topology()));
-        self.parts.spawn.spawn(Box::pin(Arc::clone(&self.transfer).refetch_missed_slots_loop()));
+        self.slot_transfer.rebuild().await?;
+        self.parts.spawn.spawn(Box::pin(Arc::clone(&self.slot_transfer).follow_topology()));
+        self.parts
+            .spawn
+            .spawn(Box::pin(Arc::clone(&self.slot_transfer).refetch_missed_slots_loop()));
 
         self.self_report.set_state(NodeState::Serving);
         self.record_event("serves clients");
@@ -317,12 +319,12 @@ impl Node {
     }
 
     fn cluster_id(&self) -> Option<ClusterId> {
-        if let Some(cluster) = self.cluster.get() {
+        if let Some(cluster) = self.cluster_id.get() {
             return Some(*cluster);
         }
 
         let cluster = self.parts.store.identity().cluster?;
-        Some(*self.cluster.get_or_init(|| cluster))
+        Some(*self.cluster_id.get_or_init(|| cluster))
     }
 }
 
@@ -418,17 +420,17 @@ impl PeerHandler for Node {
                     self.anti_entropy.handle_converge(with, look).await
                 }
                 PeerRequest::CompareSlot { epoch, slot, digests } => {
-                    self.transfer.handle_compare_slot(epoch, slot, &digests).await
+                    self.slot_transfer.handle_compare_slot(epoch, slot, &digests).await
                 }
                 PeerRequest::FetchSlot { epoch, slot, leaves, after } => {
-                    self.transfer.handle_fetch_slot(epoch, slot, leaves, after).await
+                    self.slot_transfer.handle_fetch_slot(epoch, slot, leaves, after).await
                 }
                 PeerRequest::FetchResults { epoch, slot, after } => {
-                    self.transfer.handle_fetch_results(epoch, slot, after).await
+                    self.slot_transfer.handle_fetch_results(epoch, slot, after).await
                 }
                 request @ PeerRequest::Access { .. } => self.access.serve_sync(from, request).await,
                 PeerRequest::DiskReport(report) => Ok(self.rollback.handle_report(&report).await),
-                PeerRequest::CatchUp { epoch } => self.transfer.handle_catch_up(epoch).await,
+                PeerRequest::CatchUp { epoch } => self.slot_transfer.handle_catch_up(epoch).await,
                 PeerRequest::Scan { epoch, scan } => {
                     self.lister.serve_scan(from.node, epoch, scan).await
                 }

@@ -39,11 +39,13 @@ pub struct NodeParts {
     pub entropy: Arc<dyn Entropy>,
     pub spawn: Arc<dyn Spawn>,
     pub routing: Arc<Routing>,
+    /// The slots in which this replica has missed a purge.
     pub missed: Arc<MissedSlots>,
     pub clock: Arc<NodeClock>,
     pub health: Arc<PeerHealthTable>,
     pub directory: Arc<MemberDirectory>,
     pub events: Arc<EventLog>,
+    /// Counts the client requests that this replica has served.
     pub served: Arc<ClientRequestCount>,
 }
 

@@ -182,7 +182,7 @@ impl Node {
     pub async fn backup(&self) -> Result<Backup, BackupError> {
         if !self.self_report.has_joined() {
             let reason = self
-                .transfer
+                .slot_transfer
                 .rebuild_status()
                 .unwrap_or_else(|| "has not joined its cluster yet".into());
             return Err(BackupError::NotReady(format!("the node {reason}")));

@@ -8,6 +8,7 @@ use tokio::sync::mpsc;
 
 /// A verified database file that is being sent. Dropping this value ends the backup.
 pub struct Backup {
+    /// Where and when the backup was taken.
     pub about: BackupMetadata,
     /// The size of the backup file.
     pub bytes: u64,

@@ -37,6 +37,6 @@ impl LeafContents {
 #[doc(hidden)]
 impl ValuePool {
     pub fn hold(self: &Arc<Self>, reply: ReplicaReply) -> ReplicaReply {
-        self.charge_reply(reply)
+        self.reserve_for_reply(reply)
     }
 }

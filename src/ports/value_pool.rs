@@ -52,7 +52,7 @@ impl ValuePool {
     /// Charges a reply's large values to the memory budget until they are dropped. If they do not
     /// fit, returns a refusal in place of the reply. Discarding a Paxos promise this way is safe,
     /// because it is the same as losing the reply on the network.
-    pub fn charge_reply(self: &Arc<Self>, mut reply: ReplicaReply) -> ReplicaReply {
+    pub fn reserve_for_reply(self: &Arc<Self>, mut reply: ReplicaReply) -> ReplicaReply {
         let records = match &mut reply {
             ReplicaReply::Record { record, .. } => [record.as_mut(), None],
             ReplicaReply::Promised(promise) => {
@@ -138,12 +138,15 @@ mod tests {
     fn exhausted_budget_admits_only_small_or_shared_values() {
         let values = ValuePool::new(1);
         let large = SMALL_VALUE_BYTES_MAX + 1;
-        let passes = |byte, bytes| values.charge_reply(reply(byte, bytes)) == reply(byte, bytes);
+        let passes =
+            |byte, bytes| values.reserve_for_reply(reply(byte, bytes)) == reply(byte, bytes);
 
-        let first = values.charge_reply(reply(1, large));
+        let first = values.reserve_for_reply(reply(1, large));
         assert!(passes(1, large));
         assert!(passes(2, large - 1));
-        assert!(values.charge_reply(reply(2, large)) == ReplicaReply::Refused(Refusal::Overloaded));
+        assert!(
+            values.reserve_for_reply(reply(2, large)) == ReplicaReply::Refused(Refusal::Overloaded)
+        );
 
         drop(first);
         assert!(passes(2, large));

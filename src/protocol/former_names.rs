@@ -18,7 +18,9 @@ use smallvec::SmallVec;
 
 use crate::access::{AccessEntries, AccessList, TokenRejection};
 use crate::faults::{FaultName, FaultSet};
-use crate::listing::{Coverage, ListingMachine, ScanPageBuilder, ScanStep, ScanToSend};
+use crate::listing::{
+    Coverage, ListingMachine, ListingState, ScanPageBuilder, ScanStep, ScanToSend,
+};
 use crate::peers::gossip::Membership;
 use crate::peers::health::PeerHealth;
 use crate::peers::health_view::ClusterHealthView;
@@ -27,14 +29,15 @@ use crate::peers::median_clock::{Median, MedianClock, MedianTime};
 use crate::peers::round_trip::RoundTrip;
 use crate::peers::service::{Ability, ChangeCost, StopCost};
 use crate::quorum::{
-    ImportMachine, ReachabilityOf, ReadMachine, ReadToSend, Replies, Reply, WriteMachine,
-    WriteToSend,
+    ImportMachine, ImportState, ReachabilityOf, ReadMachine, ReadToSend, Replies, Reply,
+    WriteMachine, WriteToSend,
 };
 use crate::register::{ProposerMachine, ProposerStep};
 use crate::repair::handoff::{HandoffSchedule, HintRoute};
 use crate::repair::missed_floors::{MissedFloors, ReportedFloors};
-use crate::repair::purge::RegisterRetention;
+use crate::repair::purge::{PurgeAction, RegisterRetention};
 use crate::repair::rollback::{DiskMarkTracker, RollbackEvidence};
+use crate::replica::HintRule;
 use crate::topology::bootstrap::{BootstrapConflict, BootstrapMachine, JoinMode};
 use crate::topology::change::InvalidChange;
 use crate::topology::consensus::VoteRound;
@@ -42,7 +45,7 @@ use crate::topology::recovery::MemberCondition;
 use crate::topology::ring::{Placement, Ring, SlotHealth};
 use crate::topology::slot_sources::SlotSources;
 use crate::topology::spread::SlotDistribution;
-use crate::watch::{Cursor, WatchMachine};
+use crate::watch::{Cursor, WatchGone, WatchMachine};
 
 #[doc(hidden)]
 impl Ability {
@@ -57,6 +60,14 @@ impl Ability {
     pub fn of(node: NodeNum, health_view: &ClusterHealthView) -> Self {
         Self::for_node(node, health_view)
     }
+
+    pub const Nothing: Self = Self::Unavailable;
+
+    pub const Reads: Self = Self::ServesReads;
+
+    pub const Writes: Self = Self::ServesWrites;
+
+    pub const Hints: Self = Self::StoresHints;
 }
 
 #[doc(hidden)]
@@ -246,6 +257,11 @@ impl HandoffSchedule {
 }
 
 #[doc(hidden)]
+impl HintRule {
+    pub const Kept: Self = Self::AlreadyStored;
+}
+
+#[doc(hidden)]
 impl ImportMachine {
     pub fn failed(&self) -> Vec<(NodeNum, ReplyError)> {
         self.failures()
@@ -257,10 +273,17 @@ impl ImportMachine {
 }
 
 #[doc(hidden)]
+impl ImportState {
+    pub const Differs: Self = Self::ValueConflict;
+}
+
+#[doc(hidden)]
 impl InvalidChange {
     pub const Nothing: Self = Self::NoEffect;
     pub const TooMany: Self = Self::TooManyMembers;
     pub const Exhausted: Self = Self::WritersExhausted;
+
+    pub const Recovery: Self = Self::RecoveryNotAbortable;
 }
 
 #[doc(hidden)]
@@ -299,6 +322,11 @@ impl ListingMachine {
     pub fn failed(&self) -> Vec<(NodeNum, String)> {
         self.failures()
     }
+}
+
+#[doc(hidden)]
+impl ListingState {
+    pub const Met: Self = Self::Complete;
 }
 
 #[doc(hidden)]
@@ -424,6 +452,11 @@ impl ProposerMachine {
 }
 
 #[doc(hidden)]
+impl PurgeAction {
+    pub const Nothing: Self = Self::NothingToPurge;
+}
+
+#[doc(hidden)]
 impl ReadMachine {
     pub fn on_answer(
         &mut self,
@@ -521,6 +554,11 @@ impl VoteRound {
     pub fn outbid(&self) -> Option<Ballot> {
         self.preempted_by()
     }
+}
+
+#[doc(hidden)]
+impl WatchGone {
+    pub const Foreign: Self = Self::ForeignCluster;
 }
 
 #[doc(hidden)]

@@ -52,7 +52,7 @@ pub enum HintRule {
     /// Keep the stored hint, which is at least as new, but mark it as counting toward a quorum.
     Promote,
     /// The stored hint is at least as new. Nothing changes.
-    Kept,
+    AlreadyStored,
     /// There is no space left for hints. Nothing changes.
     Full,
 }
@@ -69,7 +69,7 @@ pub fn decide_hint(
 ) -> HintRule {
     let was_counted = stored.is_some_and(|(_, counted)| counted);
     if stored.is_some_and(|(stored_version, _)| stored_version >= version) {
-        return if counted && !was_counted { HintRule::Promote } else { HintRule::Kept };
+        return if counted && !was_counted { HintRule::Promote } else { HintRule::AlreadyStored };
     }
 
     if bytes > space_left {
@@ -132,14 +132,14 @@ mod tests {
         assert_eq!(decide_hint(None, v(1), false, 5, 5), HintRule::Keep { counted: false });
         assert_eq!(decide_hint(None, v(1), true, 6, 5), HintRule::Full);
         assert_eq!(decide_hint(Some((v(1), false)), v(1), true, 6, 5), HintRule::Promote);
-        assert_eq!(decide_hint(Some((v(1), true)), v(1), false, 6, 5), HintRule::Kept);
+        assert_eq!(decide_hint(Some((v(1), true)), v(1), false, 6, 5), HintRule::AlreadyStored);
         assert_eq!(
             decide_hint(Some((v(2), false)), v(1), true, 6, 5),
             HintRule::Promote,
             "the newer hint replaces both"
         );
-        assert_eq!(decide_hint(Some((v(2), true)), v(1), true, 6, 5), HintRule::Kept);
-        assert_eq!(decide_hint(Some((v(2), false)), v(1), false, 6, 5), HintRule::Kept);
+        assert_eq!(decide_hint(Some((v(2), true)), v(1), true, 6, 5), HintRule::AlreadyStored);
+        assert_eq!(decide_hint(Some((v(2), false)), v(1), false, 6, 5), HintRule::AlreadyStored);
         assert_eq!(
             decide_hint(Some((v(1), true)), v(2), false, 5, 5),
             HintRule::Keep { counted: true }

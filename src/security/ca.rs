@@ -53,7 +53,7 @@ pub enum CaError {
         "the file was not created by `a3 ca new`, and nodes cannot use any other CA: run `a3 ca \
          new`. To use a certificate from your own authority, set TLS_CERT"
     )]
-    Foreign,
+    NotCreatedByA3,
     #[error("the file contains no private key: copy the whole file that `a3 ca new` wrote")]
     NoKey,
     #[error(
@@ -76,7 +76,7 @@ impl CaError {
 pub(super) enum Validity {
     /// Never expires. Used between members, so that a wrong clock cannot break the mesh. This is
     /// safe because the private key exists only in the memory of one process.
-    Always,
+    NeverExpires,
     /// Valid for 90 days, because some clients reject certificates that are valid for years. The
     /// period starts a day early in case a client's clock is behind.
     ForClients { now_ms: u64 },
@@ -87,7 +87,7 @@ impl Validity {
         let epoch = date_time_ymd(1970, 1, 1);
         (parameters.not_before, parameters.not_after) = match self {
             // This date means that the certificate never expires (RFC 5280, section 4.1.2.5).
-            Self::Always => (epoch, date_time_ymd(9999, 12, 31)),
+            Self::NeverExpires => (epoch, date_time_ymd(9999, 12, 31)),
             Self::ForClients { now_ms } => {
                 let now = epoch + Duration::from_millis(now_ms);
                 (now - DAY, now + 90 * DAY)
@@ -101,8 +101,8 @@ pub struct ClusterCa {
     certificates: Vec<CertificateDer<'static>>,
     issuer: Issuer<'static, KeyPair>,
     id: String,
-    ids: Vec<String>,
-    tokens: TokenSigner,
+    ca_ids: Vec<String>,
+    token_signer: TokenSigner,
 }
 
 impl ClusterCa {
@@ -134,24 +134,24 @@ impl ClusterCa {
             .windows(COMMON_NAME_PREFIX.len())
             .any(|part| part == COMMON_NAME_PREFIX.as_bytes())
         {
-            return Err(CaError::Foreign);
+            return Err(CaError::NotCreatedByA3);
         }
 
         let keys = PrivateKeyDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>();
         let keys = keys.map_err(CaError::damaged)?;
-        let tokens = TokenSigner::new(keys.iter().map(PrivateKeyDer::secret_der));
+        let token_signer = TokenSigner::new(keys.iter().map(PrivateKeyDer::secret_der));
 
         let key = keys.first().ok_or(CaError::NoKey)?;
         let key = KeyPair::try_from(key).map_err(CaError::damaged)?;
-        let ids = keys.iter().flat_map(KeyPair::try_from).map(|key| fingerprint(&key)).collect();
+        let ca_ids = keys.iter().flat_map(KeyPair::try_from).map(|key| fingerprint(&key)).collect();
         let id = fingerprint(&key);
 
         let ca = Self {
             certificates,
             issuer: Issuer::new(certificate_params(&key), key),
             id,
-            ids,
-            tokens,
+            ca_ids,
+            token_signer,
         };
         ca.check_key()?;
         Ok(ca)
@@ -164,12 +164,12 @@ impl ClusterCa {
 
     /// Returns the ids of all CAs in the file.
     pub fn ids(&self) -> Vec<String> {
-        self.ids.clone()
+        self.ca_ids.clone()
     }
 
     /// Returns the signer for the cluster's access tokens.
     pub fn token_signer(&self) -> &TokenSigner {
-        &self.tokens
+        &self.token_signer
     }
 
     /// Returns the certificates in PEM, without the private key.
@@ -186,7 +186,7 @@ impl ClusterCa {
         let config = ClientConfig::builder_with_provider(Arc::new(crypto_provider()))
             .with_protocol_versions(&[&TLS13])
             .map_err(CaError::damaged)?;
-        Ok(config.with_root_certificates(self.roots()?).with_no_client_auth())
+        Ok(config.with_root_certificates(self.root_certificates()?).with_no_client_auth())
     }
 
     /// Generates a key and issues a certificate that covers `names`.
@@ -214,14 +214,14 @@ impl ClusterCa {
     }
 
     /// Returns the root certificates against which members are verified.
-    pub(super) fn roots(&self) -> Result<RootCertStore, CaError> {
+    pub(super) fn root_certificates(&self) -> Result<RootCertStore, CaError> {
         root_store(&self.certificates)
     }
 
     /// Checks that the private key matches the CA, by issuing a test certificate and verifying it.
     fn check_key(&self) -> Result<(), CaError> {
         let (certificate, _) =
-            self.issue_certificate(vec!["localhost".to_owned()], Validity::Always)?;
+            self.issue_certificate(vec!["localhost".to_owned()], Validity::NeverExpires)?;
         let certificate =
             webpki::EndEntityCert::try_from(&certificate).map_err(CaError::damaged)?;
         let first = root_store(&self.certificates[..1])?;
@@ -258,7 +258,7 @@ fn expand_bare_keys(file: &[u8]) -> Result<Vec<u8>, CaError> {
     let expand = |part: &Pem| match part.tag() {
         BARE_KEY_LABEL => {
             let key = KeyPair::try_from([PKCS8_HEADER, part.contents()].concat());
-            encode_ca_file(&key.map_err(|_| CaError::Foreign)?)
+            encode_ca_file(&key.map_err(|_| CaError::NotCreatedByA3)?)
         }
         _ => Ok(pem::encode(part)),
     };
@@ -283,7 +283,7 @@ fn certificate_params(key: &KeyPair) -> CertificateParams {
         .push(DnType::CommonName, format!("{COMMON_NAME_PREFIX} {}", fingerprint(key)));
     parameters.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     parameters.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    Validity::Always.apply(&mut parameters);
+    Validity::NeverExpires.apply(&mut parameters);
     parameters
 }
 
@@ -323,7 +323,7 @@ mod tests {
         assert_ne!(both.id(), fingerprint(&key));
 
         let foreign = rcgen::generate_simple_self_signed(["ca.example".to_owned()]).unwrap();
-        assert!(matches!(read(&(bare + &foreign.cert.pem())), Err(CaError::Foreign)));
+        assert!(matches!(read(&(bare + &foreign.cert.pem())), Err(CaError::NotCreatedByA3)));
     }
 
     #[test]
@@ -358,7 +358,7 @@ mod tests {
 
         let foreign = rcgen::generate_simple_self_signed(["ca.example".to_owned()]).unwrap();
         let foreign = foreign.cert.pem() + &foreign.signing_key.serialize_pem();
-        assert!(matches!(read_error(&foreign), CaError::Foreign));
+        assert!(matches!(read_error(&foreign), CaError::NotCreatedByA3));
 
         let corrupt = one.replacen("MII", "", 1);
         assert!(matches!(read_error(&corrupt), CaError::Damaged(_)), "{:?}", read_error(&corrupt));

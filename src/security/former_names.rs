@@ -12,6 +12,8 @@ use super::{
 
 #[doc(hidden)]
 impl CaError {
+    pub const Foreign: Self = Self::NotCreatedByA3;
+
     pub const OtherKey: Self = Self::KeyMismatch;
 }
 

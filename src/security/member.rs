@@ -40,6 +40,7 @@ pub enum HandshakeError {
         "the peer's certificate is not from this node's CLUSTER_CA ({0}): {CA_MISMATCH_ADVICE}"
     )]
     OtherCa(String),
+    /// The peer rejected this node's certificate.
     #[error("the peer does not trust this node's CLUSTER_CA ({0}): {CA_MISMATCH_ADVICE}")]
     Distrusted(String),
     #[error(
@@ -70,8 +71,8 @@ impl MemberTls {
     /// Fails if the certificate cannot be issued because the CA is damaged.
     pub fn new(ca: &ClusterCa, instance: InstanceId, allows_plain: bool) -> Result<Self, CaError> {
         let names = vec![MEMBER_DNS_NAME.to_owned(), instance_dns_name(instance)];
-        let (certificate, key) = ca.issue_certificate(names, Validity::Always)?;
-        let roots = Arc::new(ca.roots()?);
+        let (certificate, key) = ca.issue_certificate(names, Validity::NeverExpires)?;
+        let roots = Arc::new(ca.root_certificates()?);
         let chain = vec![certificate];
         let provider = Arc::new(node_provider());
 

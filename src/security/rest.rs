@@ -37,7 +37,7 @@ const ALPN_PROTOCOLS: &[&[u8]] = &[b"h2", b"http/1.1"];
 /// the node does not need to know its machine's addresses in advance.
 pub struct RestTls {
     ca: ClusterCa,
-    names: Vec<String>,
+    host_names: Vec<String>,
     operator_cert: Option<Arc<OperatorCertificate>>,
     clock: Arc<dyn Clock>,
     cache: Mutex<BTreeMap<IpAddr, CachedAcceptor>>,
@@ -51,7 +51,7 @@ struct CachedAcceptor {
 
 impl fmt::Debug for RestTls {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("RestTls").field("names", &self.names).finish_non_exhaustive()
+        f.debug_struct("RestTls").field("names", &self.host_names).finish_non_exhaustive()
     }
 }
 
@@ -72,7 +72,7 @@ impl RestTls {
             );
         }
 
-        Self { ca, names, operator_cert, clock, cache: Mutex::default() }
+        Self { ca, host_names: names, operator_cert, clock, cache: Mutex::default() }
     }
 
     /// Performs the TLS handshake with a client.
@@ -105,7 +105,7 @@ impl RestTls {
     }
 
     fn build_acceptor(&self, address: IpAddr, now_ms: u64) -> Result<TlsAcceptor, CaError> {
-        let mut names = self.names.clone();
+        let mut names = self.host_names.clone();
         names.push(address.to_string());
         let is_address = |name: &&String| name.parse::<IpAddr>().is_ok();
         let addresses = names.iter().filter(is_address).cloned().collect();

@@ -37,7 +37,7 @@ pub struct InjectedFaults {
     started_at: Instant,
     network: RwLock<NetworkFaults<NodeNum>>,
     /// Maps mesh addresses to nodes, because gossip identifies its recipient only by address.
-    addresses: RwLock<BTreeMap<String, NodeNum>>,
+    nodes_by_address: RwLock<BTreeMap<String, NodeNum>>,
     clock_offset_ms: AtomicI64,
     disk: Mutex<FaultyDisk>,
 }
@@ -54,7 +54,7 @@ impl InjectedFaults {
             me,
             started_at: Instant::now(),
             network: RwLock::default(),
-            addresses: RwLock::default(),
+            nodes_by_address: RwLock::default(),
             clock_offset_ms: AtomicI64::new(0),
             disk: Mutex::default(),
         }
@@ -62,7 +62,7 @@ impl InjectedFaults {
 
     /// Replaces the active faults and the map from mesh addresses to nodes.
     pub fn set(&self, faults: &FaultSet, addresses: BTreeMap<String, NodeNum>) {
-        *self.addresses.write() = addresses;
+        *self.nodes_by_address.write() = addresses;
         self.network.write().set_faults(faults, self.started_at.elapsed());
         self.clock_offset_ms.store(faults.clock_offset_ms(self.me), Ordering::Relaxed);
 
@@ -123,7 +123,7 @@ pub(super) fn faulty_peers(
     spawn: &Arc<dyn Spawn>,
 ) -> Arc<dyn Peers> {
     let Some(faults) = faults else { return real };
-    Arc::new(FaultyPeers { real, faults: Arc::clone(faults), spawn: Arc::clone(spawn) })
+    Arc::new(FaultyPeers { inner: real, faults: Arc::clone(faults), spawn: Arc::clone(spawn) })
 }
 
 struct FaultyClock(Arc<InjectedFaults>);
@@ -135,7 +135,7 @@ impl Clock for FaultyClock {
 }
 
 struct FaultyPeers {
-    real: Arc<dyn Peers>,
+    inner: Arc<dyn Peers>,
     faults: Arc<InjectedFaults>,
     spawn: Arc<dyn Spawn>,
 }
@@ -143,7 +143,7 @@ struct FaultyPeers {
 impl Peers for FaultyPeers {
     fn send(&self, to: NodeNum, call: ReplicaCall, reply_to: ReplyTo) {
         if to == self.faults.me {
-            return self.real.send(to, call, reply_to);
+            return self.inner.send(to, call, reply_to);
         }
 
         let fate = self.faults.message_fate(to);
@@ -160,10 +160,10 @@ impl Peers for FaultyPeers {
             spawn: Arc::clone(&self.spawn),
         });
         if fate == MessageFate::ON_TIME {
-            return self.real.send(to, call, ReplyTo::new(pending, 0));
+            return self.inner.send(to, call, ReplyTo::new(pending, 0));
         }
 
-        let real = Arc::clone(&self.real);
+        let real = Arc::clone(&self.inner);
         self.spawn.spawn(Box::pin(async move {
             let delivery = async {
                 let MessageFate::Late(delay) = fate else { return };
@@ -191,13 +191,15 @@ impl Peers for FaultyPeers {
     ) -> BoxFuture<'static, Result<PeerReply, PeerError>> {
         let peer = match &to {
             Destination::Member(node) => Some(*node),
-            Destination::Address(address) => self.faults.addresses.read().get(address).copied(),
+            Destination::Address(address) => {
+                self.faults.nodes_by_address.read().get(address).copied()
+            }
         };
         let Some(peer) = peer.filter(|peer| *peer != self.faults.me) else {
-            return self.real.call(to, request, deadline);
+            return self.inner.call(to, request, deadline);
         };
 
-        let real = Arc::clone(&self.real);
+        let real = Arc::clone(&self.inner);
         let faults = Arc::clone(&self.faults);
         let exchange = async move {
             if faults.is_disconnected(peer) {
@@ -215,15 +217,15 @@ impl Peers for FaultyPeers {
     }
 
     fn set_peer(&self, node: NodeNum, instance: InstanceId, mesh_address: &str) {
-        self.real.set_peer(node, instance, mesh_address);
+        self.inner.set_peer(node, instance, mesh_address);
     }
 
     fn is_connected(&self, to: NodeNum) -> bool {
-        self.real.is_connected(to) && !self.faults.is_disconnected(to)
+        self.inner.is_connected(to) && !self.faults.is_disconnected(to)
     }
 
     fn addresses_of(&self, seed: &str) -> Vec<String> {
-        self.real.addresses_of(seed)
+        self.inner.addresses_of(seed)
     }
 }
 

@@ -57,7 +57,7 @@ const TABLES: [&[&[Metric]]; 5] = [
     a3_storage::METRIC_TABLES,
 ];
 
-pub(super) fn all() -> impl Iterator<Item = Metric> {
+pub(super) fn all_metrics() -> impl Iterator<Item = Metric> {
     TABLES.into_iter().flatten().copied().flatten().copied()
 }
 
@@ -72,7 +72,7 @@ pub(super) fn install() -> Result<PrometheusHandle, ServeError> {
     }
     let handle = builder.install_recorder().map_err(|e| install_error(&e))?;
 
-    for metric in all() {
+    for metric in all_metrics() {
         metrics::register(metric);
     }
     metrics::gauge(BUILD, &[("version", VERSION)]).set(1.0);
@@ -121,7 +121,7 @@ struct NodeGauges {
     tombstones: Gauge,
     bytes: Gauge,
     file: Gauge,
-    wal: Gauge,
+    wal_bytes: Gauge,
     disk_free: Gauge,
     epoch: Gauge,
     slots: [Gauge; SLOT_HEALTH.len()],
@@ -137,7 +137,7 @@ impl NodeGauges {
             tombstones: unlabeled(STORE_TOMBSTONES),
             bytes: unlabeled(STORE_BYTES),
             file: unlabeled(STORE_FILE),
-            wal: unlabeled(STORE_WAL),
+            wal_bytes: unlabeled(STORE_WAL),
             disk_free: unlabeled(STORE_DISK_FREE),
             epoch: unlabeled(EPOCH),
             slots: SLOT_HEALTH.map(|health| metrics::gauge(SLOTS, &[("health", health)])),
@@ -152,7 +152,7 @@ impl NodeGauges {
         self.tombstones.set(totals.tombstones as f64);
         self.bytes.set(totals.bytes as f64);
         self.file.set(totals.file_bytes as f64);
-        self.wal.set(totals.wal_bytes as f64);
+        self.wal_bytes.set(totals.wal_bytes as f64);
         self.ready.set(f64::from(u8::from(node.readiness().ready)));
 
         let Some((cluster, health)) = node.cluster().zip(node.health()) else { return };

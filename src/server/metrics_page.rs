@@ -6,7 +6,7 @@ use std::fs;
 
 use a3_ports::metrics::{HISTOGRAM_BUCKETS, Metric, MetricKind};
 
-use super::metrics::all;
+use super::metrics::all_metrics;
 
 const PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/metrics.md");
 
@@ -63,7 +63,7 @@ fn labels(metric: &Metric) -> String {
 
 fn page() -> String {
     let mut page = HEAD.to_owned();
-    for metric in all() {
+    for metric in all_metrics() {
         let name = metric.name;
         let kind = kind(&metric);
         let unit = unit(&metric);
@@ -87,7 +87,7 @@ fn metrics_page_matches_the_tables() {
 
 #[test]
 fn names_follow_the_conventions() {
-    for metric in all() {
+    for metric in all_metrics() {
         let name = metric.name;
         assert!(name.starts_with("a3_"), "{name}");
         assert!(name.bytes().all(|b| matches!(b, b'a'..=b'z' | b'0'..=b'9' | b'_')), "{name}");
@@ -96,6 +96,6 @@ fn names_follow_the_conventions() {
 
         let has_buckets = HISTOGRAM_BUCKETS.iter().any(|(end, _)| name.ends_with(end));
         assert!(metric.kind != MetricKind::Histogram || has_buckets, "{name}");
-        assert_eq!(all().filter(|m| m.name == name).count(), 1, "{name}");
+        assert_eq!(all_metrics().filter(|m| m.name == name).count(), 1, "{name}");
     }
 }

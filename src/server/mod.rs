@@ -130,14 +130,14 @@ pub async fn serve(config: Config, dev: Option<DevHooks>) -> Result<ShutdownReas
 
 /// The REST or mesh server, with the token that shuts it down gracefully.
 struct Server<F> {
-    serving: F,
-    stop: CancellationToken,
+    serve_future: F,
+    stop_signal: CancellationToken,
 }
 
 impl<F: Future> Server<F> {
     fn new(serve_until: impl FnOnce(WaitForCancellationFutureOwned) -> F) -> Self {
-        let stop = CancellationToken::new();
-        Self { serving: serve_until(stop.clone().cancelled_owned()), stop }
+        let stop_signal = CancellationToken::new();
+        Self { serve_future: serve_until(stop_signal.clone().cancelled_owned()), stop_signal }
     }
 }
 
@@ -165,16 +165,16 @@ impl RunningNode<'_> {
             // Shutting down needs a working disk, so clear any injected fault.
             self.store.set_fault(None);
             self.node.announce_leave().await;
-            rest.stop.cancel();
+            rest.stop_signal.cancel();
         };
 
         // Stop the mesh only after the REST server, because in-flight requests may still need it.
         let serve_clients = async {
-            tokio::join!(rest.serving, run_node);
-            mesh.stop.cancel();
+            tokio::join!(rest.serve_future, run_node);
+            mesh.stop_signal.cancel();
             Ok(())
         };
-        let serve_peers = async { mesh.serving.await.map_err(ServeError::Mesh) };
+        let serve_peers = async { mesh.serve_future.await.map_err(ServeError::Mesh) };
         let mesh_result = tokio::select! {
             biased;
             result = async { tokio::try_join!(serve_peers, serve_clients) } => result.map(drop),

@@ -55,18 +55,18 @@ struct CheckpointSignal {
     /// an old snapshot.
     uncopied_bytes: u64,
     /// How many times the log has restarted.
-    restarts: u64,
+    log_restarts: u64,
     /// Whether a reader's old snapshot is preventing the write-ahead log from restarting. While
     /// this is set, the writer exceeds the log's size limit instead of waiting.
     is_pinned: bool,
-    closing: bool,
+    is_closing: bool,
 }
 
 /// The state that the writer and the checkpointer share.
 pub(crate) struct Checkpointer {
     signal: Mutex<CheckpointSignal>,
-    wake: Condvar,
-    restarted: Condvar,
+    wakeup: Condvar,
+    log_restarted: Condvar,
     status: Arc<StoreStatus>,
     counters: Arc<Counters>,
     pub(crate) disk: Disk,
@@ -76,8 +76,8 @@ impl Checkpointer {
     pub(crate) fn new(status: Arc<StoreStatus>, counters: Arc<Counters>, disk: Disk) -> Self {
         let checkpointer = Self {
             signal: Mutex::default(),
-            wake: Condvar::new(),
-            restarted: Condvar::new(),
+            wakeup: Condvar::new(),
+            log_restarted: Condvar::new(),
             status,
             counters,
             disk,
@@ -99,14 +99,14 @@ impl Checkpointer {
         signal.has_new_commits = true;
         signal.is_due |= at_limit || log.uncopied_bytes() >= signal.uncopied_bytes + step_bytes;
         if signal.is_due {
-            self.wake.notify_one();
+            self.wakeup.notify_one();
         }
 
         if at_limit {
-            let restarts_before = signal.restarts;
-            let wait = self.restarted.wait_while_for(
+            let restarts_before = signal.log_restarts;
+            let wait = self.log_restarted.wait_while_for(
                 &mut signal,
-                |signal| signal.restarts == restarts_before && !signal.is_pinned,
+                |signal| signal.log_restarts == restarts_before && !signal.is_pinned,
                 WAL_RESTART_TIMEOUT,
             );
             if wait.timed_out() {
@@ -120,7 +120,7 @@ impl Checkpointer {
     /// writer so that it stops waiting for the restart.
     fn mark_pinned(&self, log: WalStatus) {
         let was_pinned = std::mem::replace(&mut self.signal.lock().is_pinned, true);
-        self.restarted.notify_one();
+        self.log_restarted.notify_one();
         if !was_pinned {
             log::warn!(
                 bytes = log.bytes(),
@@ -131,8 +131,8 @@ impl Checkpointer {
     }
 
     pub(crate) fn close(&self) {
-        self.signal.lock().closing = true;
-        self.wake.notify_one();
+        self.signal.lock().is_closing = true;
+        self.wakeup.notify_one();
     }
 
     /// Runs until [`Self::close`], which is called after the writer has stopped. Returns whether
@@ -159,7 +159,7 @@ impl Checkpointer {
             if may_vacuum && !has_written && is_worth_vacuuming(&usage) {
                 may_vacuum = self.between_commits(conn, || self.vacuum(conn)).unwrap_or(true);
             } else if reclaimer.is_due(&usage) {
-                self.between_commits(conn, || reclaimer.step(file, &usage));
+                self.between_commits(conn, || reclaimer.punch_next_batch(file, &usage));
                 interval = RECLAIM_INTERVAL;
             }
             self.publish_sizes();
@@ -185,13 +185,17 @@ impl Checkpointer {
     /// in the meantime, or `None` if the store is closing.
     fn wait(&self, timeout: Duration) -> Option<bool> {
         let mut signal = self.signal.lock();
-        self.wake.wait_while_for(&mut signal, |signal| !signal.closing && !signal.is_due, timeout);
+        self.wakeup.wait_while_for(
+            &mut signal,
+            |signal| !signal.is_closing && !signal.is_due,
+            timeout,
+        );
 
         // A checkpoint triggered by log growth may miss the latest commits, so leave
         // `has_new_commits` set for the next call.
         let has_written =
             std::mem::take(&mut signal.is_due) || std::mem::take(&mut signal.has_new_commits);
-        (!signal.closing).then_some(has_written)
+        (!signal.is_closing).then_some(has_written)
     }
 
     fn step(&self, conn: &Connection, is_too_long: bool) {
@@ -228,10 +232,10 @@ impl Checkpointer {
         }
 
         let mut signal = self.signal.lock();
-        signal.restarts += 1;
+        signal.log_restarts += 1;
         signal.is_pinned = false;
         signal.uncopied_bytes = 0;
-        self.restarted.notify_one();
+        self.log_restarted.notify_one();
         drop(signal);
 
         Some(action())
@@ -308,8 +312,8 @@ impl Checkpointer {
     fn on_error(&self, error: &rusqlite::Error) {
         match BatchError::from_sqlite(error) {
             BatchError::Busy => {}
-            BatchError::Full => self.status.on_disk_full(),
-            _ if is_quota_exhausted(error, &self.disk.database) => self.status.on_disk_full(),
+            BatchError::DiskFull => self.status.on_disk_full(),
+            _ if is_quota_exhausted(error, &self.disk.database_path) => self.status.on_disk_full(),
             _ => drop(self.status.fail(format!("checkpoint failed: {error}"))),
         }
     }
@@ -324,5 +328,5 @@ impl Checkpointer {
 fn is_worth_vacuuming(usage: &DiskUsage) -> bool {
     usage.used_bytes <= VACUUM_BYTES_MAX
         && usage.file_length >= usage.used_bytes + 2 * VACUUM_BYTES_MAX
-        && usage.free > 2 * usage.used_bytes
+        && usage.free_bytes > 2 * usage.used_bytes
 }

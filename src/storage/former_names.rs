@@ -2,17 +2,31 @@
 //!
 //! Aliases of types, free functions and constants stay in the modules that export them.
 
+#![expect(non_upper_case_globals, reason = "the constants stand in for renamed enum variants")]
+
 use std::sync::Arc;
 
 use a3_ports::{CommitObserver, ValuePool};
 
-use crate::{BatchError, Engine, SqliteStore};
+use crate::{BatchError, Engine, Mutation, SqliteStore};
+
+#[doc(hidden)]
+impl BatchError {
+    pub const Full: Self = Self::DiskFull;
+
+    pub const FullInCommit: Self = Self::DiskFullInCommit;
+}
 
 #[doc(hidden)]
 impl Engine {
     pub fn save_sums(self) -> Result<(), BatchError> {
         self.save_counters()
     }
+}
+
+#[doc(hidden)]
+impl Mutation {
+    pub const DropOldCopies: Self = Self::DropRedundantRegisterValues;
 }
 
 #[doc(hidden)]

@@ -44,7 +44,7 @@ pub(crate) struct PoolThread {
 
 struct PooledRead {
     run: ReadTask,
-    lease: ConnectionUse,
+    connection_use: ConnectionUse,
 }
 
 /// Receives a connection, or the error from opening one, and sends its result to the caller.
@@ -109,7 +109,7 @@ impl ReadPool {
     /// closes without a result.
     fn submit<T: Send + 'static>(
         &self,
-        lease: ConnectionUse,
+        connection_use: ConnectionUse,
         read: impl FnOnce(&Connection, &Metrics) -> Result<T, StoreError> + Send + 'static,
     ) -> oneshot::Receiver<Result<T, StoreError>> {
         let (caller, result) = oneshot::channel();
@@ -119,7 +119,7 @@ impl ReadPool {
         });
 
         if let Some(queue) = &*self.queue.lock() {
-            let _ = queue.send(PooledRead { run, lease });
+            let _ = queue.send(PooledRead { run, connection_use });
         }
         result
     }
@@ -204,7 +204,7 @@ async fn run_read(read: PooledRead, conn: Object, status: Arc<StoreStatus>) {
         task_status.stop_if_damaged(&task_status.metrics);
     };
 
-    let result = match read.lease {
+    let result = match read.connection_use {
         ConnectionUse::Borrowed => conn.interact(run).await,
         ConnectionUse::Detached => Object::take(conn).interact(run).await,
     };

@@ -51,14 +51,14 @@ pub(crate) struct PointRead {
 #[derive(Default)]
 struct ReadBacklog {
     reads: VecDeque<PointRead>,
-    closing: bool,
+    is_closing: bool,
 }
 
 /// The reads that are waiting for a reader thread.
 #[derive(Default)]
 pub(crate) struct ReadQueue {
     backlog: Mutex<ReadBacklog>,
-    wake: Condvar,
+    wakeup: Condvar,
 }
 
 impl ReadQueue {
@@ -72,7 +72,7 @@ impl ReadQueue {
         let mut backlog = self.backlog.lock();
         let len_before = backlog.reads.len();
         for read in reads {
-            if backlog.closing {
+            if backlog.is_closing {
                 rejected.push((read, Refusal::NotReady));
             } else if backlog.reads.len() >= limit {
                 rejected.push((read, Refusal::Overloaded));
@@ -84,30 +84,30 @@ impl ReadQueue {
         drop(backlog);
 
         if added > 0 {
-            self.wake.notify_one();
+            self.wakeup.notify_one();
         }
         // Wake a second reader to share the work.
         if added > 1 {
-            self.wake.notify_one();
+            self.wakeup.notify_one();
         }
         rejected
     }
 
     pub(crate) fn close(&self) {
-        self.backlog.lock().closing = true;
-        self.wake.notify_all();
+        self.backlog.lock().is_closing = true;
+        self.wakeup.notify_all();
     }
 
     /// Waits for reads. Returns `false` once the queue is closed and empty.
-    fn take(&self, reads: &mut Vec<PointRead>) -> bool {
+    fn wait_for_reads(&self, reads: &mut Vec<PointRead>) -> bool {
         let mut backlog = self.backlog.lock();
         loop {
             let count = backlog.reads.len().min(BATCH_READS_MAX);
             reads.extend(backlog.reads.drain(..count));
-            if !reads.is_empty() || backlog.closing {
+            if !reads.is_empty() || backlog.is_closing {
                 return !reads.is_empty();
             }
-            self.wake.wait(&mut backlog);
+            self.wakeup.wait(&mut backlog);
         }
     }
 }
@@ -118,7 +118,7 @@ pub(crate) struct ReaderThread {
     pub(crate) counters: Arc<Counters>,
     pub(crate) floors: Arc<FloorTable>,
     pub(crate) cache: Arc<RecordCache>,
-    pub(crate) values: Arc<ValuePool>,
+    pub(crate) value_pool: Arc<ValuePool>,
     pub(crate) status: Arc<StoreStatus>,
     pub(crate) identity: Arc<Mutex<Identity>>,
 }
@@ -129,7 +129,7 @@ pub(crate) struct ReadSource<'a> {
     /// The seed for hashing keys, or `None` until the node belongs to a cluster.
     pub(crate) seed: Option<TokenSeed>,
     pub(crate) cache: &'a RecordCache,
-    pub(crate) values: &'a Arc<ValuePool>,
+    pub(crate) value_pool: &'a Arc<ValuePool>,
     /// The last commit before the snapshot began.
     pub(crate) last_commit: CommitNumber,
 }
@@ -137,7 +137,7 @@ pub(crate) struct ReadSource<'a> {
 impl ReaderThread {
     pub(crate) fn run(self) {
         let mut reads = Vec::with_capacity(BATCH_READS_MAX);
-        while self.queue.take(&mut reads) {
+        while self.queue.wait_for_reads(&mut reads) {
             self.serve_batch(&mut reads);
             self.status.stop_if_damaged(&self.status.metrics);
         }
@@ -155,7 +155,7 @@ impl ReaderThread {
             metrics: &self.status.metrics,
             seed,
             cache: &self.cache,
-            values: &self.values,
+            value_pool: &self.value_pool,
             last_commit: self.cache.last_commit(),
         };
 
@@ -173,7 +173,7 @@ impl ReaderThread {
 
             let targets = if include_hints { &targets[..] } else { &[] };
             let reply = reply_to_read(&source, &self.floors, now, slot, &key, part, targets);
-            reply_to.send(Ok(self.values.charge_reply(reply)));
+            reply_to.send(Ok(self.value_pool.reserve_for_reply(reply)));
         }
 
         if in_transaction && self.execute("COMMIT").is_err() {
@@ -280,14 +280,14 @@ fn load_newest(
     // Reserve memory for a large value before reading it.
     let found = record::find(conn, slot, key).map_err(sqlite_error)?;
     let _reservation = match found.as_ref().and_then(FoundRow::unread_bytes) {
-        Some(bytes) => Some(source.values.reserve(bytes).ok_or(ReadError::NoMemory)?),
+        Some(bytes) => Some(source.value_pool.reserve(bytes).ok_or(ReadError::NoMemory)?),
         None => None,
     };
 
     let mut newest = None;
     if let Some(found) = found {
         let row = found.load(conn, key).map_err(sqlite_error)?;
-        let intact = row.intact.ok_or_else(|| ReadError::damaged("checksum mismatch"))?;
+        let intact = row.intact_row.ok_or_else(|| ReadError::damaged("checksum mismatch"))?;
         newest = Some(intact.record);
     } else if let Some(seed) = source.seed
         && !slot_walk::is_absent(conn, seed, slot, key).map_err(sqlite_error)?
@@ -303,7 +303,8 @@ fn load_newest(
         let hint = row::load_hint(&mut select, *target, slot, key).map_err(sqlite_error)?;
         let Some(hint) = hint else { continue };
 
-        let intact = hint.row.intact.ok_or_else(|| ReadError::damaged("hint checksum mismatch"))?;
+        let intact =
+            hint.row.intact_row.ok_or_else(|| ReadError::damaged("hint checksum mismatch"))?;
         if newest.as_ref().is_none_or(|newest| intact.record.supersedes(newest)) {
             newest = Some(intact.record);
         }
@@ -338,9 +339,9 @@ pub(crate) fn scan_hints(
             continue;
         };
 
-        let LoadedHint { row, counted, kept_at_ms } =
+        let LoadedHint { row, counts_toward_quorum: counted, kept_at_ms } =
             LoadedHint::from_row(row, &key).map_err(damaged)?;
-        match row.intact {
+        match row.intact_row {
             Some(stored) => {
                 let hint = Hint { target, slot, key, record: stored.record, counted, kept_at_ms };
                 page.add(hint, row.size.bytes);

@@ -19,7 +19,7 @@ pub(crate) struct StoreStatus {
     pub(crate) metrics: Metrics,
     clock: Arc<dyn Clock>,
     /// The node's hybrid logical clock, as of the last `set_time`.
-    time: AtomicU64,
+    hybrid_time: AtomicU64,
     /// The last committed value of the counter that lets peers detect a disk rollback
     /// (`protocol::repair::rollback`).
     disk_mark: AtomicU64,
@@ -30,7 +30,7 @@ pub(crate) struct StoreStatus {
     is_out_of_space: AtomicBool,
     /// Whether disk usage has reached the level at which values are rejected.
     is_at_watermark: AtomicBool,
-    fault: Mutex<Option<DiskFault>>,
+    injected_fault: Mutex<Option<DiskFault>>,
     fault_changed: Condvar,
     /// When the running commit is expected to finish, judging by its size.
     commit_due_at: Mutex<Option<Instant>>,
@@ -45,17 +45,17 @@ impl StoreStatus {
         let metrics = Metrics::new();
         metrics.writable.set(1.0);
 
-        let time = AtomicU64::new(Hlc::from_ms(clock.wall_ms()).0);
+        let hybrid_time = AtomicU64::new(Hlc::from_ms(clock.wall_ms()).0);
         Self {
             metrics,
             clock,
-            time,
+            hybrid_time,
             disk_mark: AtomicU64::new(mark),
             failure: watch::Sender::new(None),
             may_checkpoint: AtomicBool::new(true),
             is_out_of_space: AtomicBool::new(false),
             is_at_watermark: AtomicBool::new(false),
-            fault: Mutex::new(None),
+            injected_fault: Mutex::new(None),
             fault_changed: Condvar::new(),
             commit_due_at: Mutex::new(None),
             has_other_replicas: AtomicBool::new(false),
@@ -64,7 +64,7 @@ impl StoreStatus {
     }
 
     pub(crate) fn set_time(&self, now: Hlc) {
-        self.time.store(now.0, Ordering::Relaxed);
+        self.hybrid_time.store(now.0, Ordering::Relaxed);
     }
 
     pub(crate) fn disk_mark(&self) -> u64 {
@@ -77,7 +77,7 @@ impl StoreStatus {
     }
 
     pub(crate) fn hlc(&self) -> Hlc {
-        Hlc(self.time.load(Ordering::Relaxed))
+        Hlc(self.hybrid_time.load(Ordering::Relaxed))
     }
 
     pub(crate) fn now(&self) -> BatchTime {
@@ -172,11 +172,11 @@ impl StoreStatus {
     }
 
     pub(crate) fn fault(&self) -> Option<DiskFault> {
-        *self.fault.lock()
+        *self.injected_fault.lock()
     }
 
     pub(crate) fn set_fault(&self, fault: Option<DiskFault>) {
-        let before = std::mem::replace(&mut *self.fault.lock(), fault);
+        let before = std::mem::replace(&mut *self.injected_fault.lock(), fault);
         self.fault_changed.notify_all();
         if before != fault && [before, fault].contains(&Some(DiskFault::Full)) {
             self.set_watermark(fault == Some(DiskFault::Full));
@@ -185,7 +185,7 @@ impl StoreStatus {
 
     pub(crate) fn wait_while_frozen(&self) {
         let is_frozen = |fault: &mut _| *fault == Some(DiskFault::Frozen);
-        self.fault_changed.wait_while(&mut self.fault.lock(), is_frozen);
+        self.fault_changed.wait_while(&mut self.injected_fault.lock(), is_frozen);
     }
 
     pub(crate) fn is_full(&self) -> bool {

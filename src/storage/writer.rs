@@ -72,16 +72,16 @@ pub(crate) type WriterTask = Box<dyn FnOnce() + Send>;
 #[derive(Default)]
 struct WriteBacklog {
     jobs: VecDeque<MutationJob>,
-    low_priority: VecDeque<MutationJob>,
+    low_priority_jobs: VecDeque<MutationJob>,
     /// The total content size of `jobs`.
     foreground_bytes: usize,
-    /// The total content size of `low_priority`.
+    /// The total content size of `low_priority_jobs`.
     low_priority_bytes: usize,
     /// The size of the first mutation that entered an empty queue. That mutation is admitted even
     /// if it exceeds the queue's limit.
     first_job_bytes: usize,
     tasks: Vec<WriterTask>,
-    closing: bool,
+    is_closing: bool,
 }
 
 /// The mutations that are waiting for the writer thread.
@@ -91,12 +91,12 @@ pub(crate) struct WriteQueue {
     /// send more requests.
     bytes_max: usize,
     backlog: Mutex<WriteBacklog>,
-    wake: Condvar,
+    wakeup: Condvar,
 }
 
 impl WriteQueue {
     pub(crate) fn new(bytes_max: usize) -> Self {
-        Self { bytes_max, backlog: Mutex::default(), wake: Condvar::new() }
+        Self { bytes_max, backlog: Mutex::default(), wakeup: Condvar::new() }
     }
 
     /// Queues mutations, or rejects them if the queue is closed or full.
@@ -104,9 +104,9 @@ impl WriteQueue {
         let mut rejected = Vec::new();
         let mut backlog = self.backlog.lock();
         for job in jobs {
-            if backlog.closing {
+            if backlog.is_closing {
                 rejected.push((job, Refusal::NotReady));
-            } else if backlog.jobs.len() + backlog.low_priority.len() >= limit
+            } else if backlog.jobs.len() + backlog.low_priority_jobs.len() >= limit
                 || backlog.is_full_for(&job, self.bytes_max)
             {
                 rejected.push((job, Refusal::Overloaded));
@@ -116,7 +116,7 @@ impl WriteQueue {
         }
         drop(backlog);
 
-        self.wake.notify_one();
+        self.wakeup.notify_one();
         for (job, refusal) in rejected {
             job.reply_to.reject(refusal, &StoreError::Closing);
         }
@@ -125,31 +125,33 @@ impl WriteQueue {
     /// Queues a task. If the queue is closed, the task is dropped, which closes its result channel.
     pub(crate) fn push_task(&self, task: WriterTask) {
         let mut backlog = self.backlog.lock();
-        if !backlog.closing {
+        if !backlog.is_closing {
             backlog.tasks.push(task);
             drop(backlog);
-            self.wake.notify_one();
+            self.wakeup.notify_one();
         }
     }
 
     pub(crate) fn close(&self) {
-        self.backlog.lock().closing = true;
-        self.wake.notify_one();
+        self.backlog.lock().is_closing = true;
+        self.wakeup.notify_one();
     }
 
     /// Waits for work and takes all of it, except that low-priority mutations are limited to one
     /// batch. Returns `None` once the queue is closed and empty.
-    fn take(
+    fn wait_for_work(
         &self,
         last_foreground_at: &mut Option<Instant>,
     ) -> Option<(Vec<WriterTask>, VecDeque<MutationJob>)> {
         let mut backlog = self.backlog.lock();
-        while backlog.jobs.is_empty() && backlog.low_priority.is_empty() && backlog.tasks.is_empty()
+        while backlog.jobs.is_empty()
+            && backlog.low_priority_jobs.is_empty()
+            && backlog.tasks.is_empty()
         {
-            if backlog.closing {
+            if backlog.is_closing {
                 return None;
             }
-            self.wake.wait(&mut backlog);
+            self.wakeup.wait(&mut backlog);
         }
 
         let mut jobs = std::mem::take(&mut backlog.jobs);
@@ -158,7 +160,7 @@ impl WriteQueue {
             *last_foreground_at = Some(Instant::now());
         }
 
-        if !backlog.low_priority.is_empty() {
+        if !backlog.low_priority_jobs.is_empty() {
             let is_throttled = !jobs.is_empty()
                 || last_foreground_at.is_some_and(|at| at.elapsed() < THROTTLE_WINDOW);
             let low_priority = backlog.take_low_priority(is_throttled);
@@ -197,14 +199,14 @@ impl WriteBacklog {
 
         if job.kind.is_background() {
             self.low_priority_bytes += bytes;
-            self.low_priority.push_back(job);
+            self.low_priority_jobs.push_back(job);
             return;
         }
 
         if matches!(job.mutation, Mutation::Topology(_)) {
             // Queue the pending low-priority mutations ahead of the new topology. Once a topology
             // is saved, the caller assumes that all earlier mutations are on disk too.
-            self.jobs.append(&mut self.low_priority);
+            self.jobs.append(&mut self.low_priority_jobs);
             self.foreground_bytes += std::mem::take(&mut self.low_priority_bytes);
         }
         self.foreground_bytes += bytes;
@@ -221,7 +223,7 @@ impl WriteBacklog {
         let mut taken = Vec::new();
         let mut bytes = 0;
         while taken.len() < count_max && (taken.is_empty() || bytes < bytes_max) {
-            let Some(job) = self.low_priority.pop_front() else { break };
+            let Some(job) = self.low_priority_jobs.pop_front() else { break };
             bytes += job.mutation.content_bytes();
             taken.push(job);
         }
@@ -249,7 +251,7 @@ impl MutationReplyTo {
     fn send(self, outcome: MutationOutcome, values: &Arc<ValuePool>) {
         match (self, outcome) {
             (MutationReplyTo::Replica(reply_to), MutationOutcome::Reply(reply)) => {
-                reply_to.send(Ok(values.charge_reply(reply)))
+                reply_to.send(Ok(values.reserve_for_reply(reply)))
             }
             (MutationReplyTo::Replica(reply_to), _) => {
                 reply_to.send(Ok(ReplicaReply::Refused(Refusal::Damaged)))
@@ -287,7 +289,7 @@ impl MutationReplyTo {
 pub(crate) struct WriterThread {
     pub(crate) engine: Engine,
     pub(crate) queue: Arc<WriteQueue>,
-    pub(crate) values: Arc<ValuePool>,
+    pub(crate) value_pool: Arc<ValuePool>,
     pub(crate) status: Arc<StoreStatus>,
     pub(crate) checkpointer: Arc<Checkpointer>,
     pub(crate) watermarks: PrefixRules<u8>,
@@ -302,7 +304,7 @@ impl WriterThread {
         let mut allowance = WriteBudget::default();
         let mut cleanup_step = self.queue_cleanup_step();
 
-        while let Some((tasks, mut jobs)) = self.queue.take(&mut last_foreground_at) {
+        while let Some((tasks, mut jobs)) = self.queue.wait_for_work(&mut last_foreground_at) {
             for task in tasks {
                 task();
             }
@@ -311,7 +313,7 @@ impl WriterThread {
             while !jobs.is_empty() {
                 let conn = &self.engine.conn;
                 let memory =
-                    fill_batch(conn, &self.values, &mut jobs, &mut mutations, &mut receivers);
+                    fill_batch(conn, &self.value_pool, &mut jobs, &mut mutations, &mut receivers);
                 if last_mark_at.is_none_or(|at| at.elapsed() >= DISK_MARK_INTERVAL) {
                     last_mark_at = Some(Instant::now());
                     mutations.push(Mutation::Mark(self.status.disk_mark() + 1));
@@ -343,7 +345,7 @@ impl WriterThread {
 
         let (caller, result) = oneshot::channel();
         let job = MutationJob {
-            mutation: Mutation::DropOldCopies,
+            mutation: Mutation::DropRedundantRegisterValues,
             reply_to: MutationReplyTo::Caller(caller),
             kind: CallKind::Background,
         };
@@ -420,7 +422,7 @@ impl WriterThread {
             self.status.set_disk_mark(*mark);
         }
         for (receiver, outcome) in receivers.zip(outcomes) {
-            receiver.send(outcome, &self.values);
+            receiver.send(outcome, &self.value_pool);
         }
 
         self.checkpointer.on_commit(&self.engine.conn);
@@ -429,11 +431,11 @@ impl WriterThread {
 
     fn fail_batch(&self, error: BatchError, receivers: impl Iterator<Item = MutationReplyTo>) {
         match error {
-            BatchError::Full => {
+            BatchError::DiskFull => {
                 self.status.on_disk_full();
                 reject_all(receivers, Refusal::DiskFull, &StoreError::DiskFull);
             }
-            BatchError::FullInCommit => {
+            BatchError::DiskFullInCommit => {
                 self.status.on_disk_full();
                 report_all_lost(receivers, &StoreError::DiskFull);
             }
@@ -567,7 +569,7 @@ mod tests {
         assert!(push(WAITING_BYTES_MAX + 1));
         assert!(!push(SMALL_VALUE_BYTES_MAX + 1));
         assert!(push(1));
-        assert_eq!(queue.take(&mut None).unwrap().1.len(), 2);
+        assert_eq!(queue.wait_for_work(&mut None).unwrap().1.len(), 2);
 
         assert!(push(WAITING_BYTES_MAX / 2));
         assert!(push(WAITING_BYTES_MAX / 2));
@@ -581,7 +583,7 @@ mod tests {
             queue.push((0..count).map(|_| job(1, is_background).0), usize::MAX)
         };
         let take = |mut last_foreground_at| {
-            let jobs = queue.take(&mut last_foreground_at).unwrap().1;
+            let jobs = queue.wait_for_work(&mut last_foreground_at).unwrap().1;
             let low_priority = jobs.iter().filter(|job| job.kind.is_background()).count();
             assert!(
                 jobs.iter().skip(low_priority).all(|job| !job.kind.is_background()),
@@ -617,7 +619,7 @@ mod tests {
         let newer = MutationJob { mutation: Mutation::Topology(topology(1)), ..job(0, false).0 };
         queue.push([newer].into_iter(), usize::MAX);
 
-        let jobs = queue.take(&mut None).unwrap().1;
+        let jobs = queue.wait_for_work(&mut None).unwrap().1;
         assert_eq!(jobs.len(), 3);
         assert!(matches!(jobs.back(), Some(MutationJob { mutation: Mutation::Topology(_), .. })));
     }

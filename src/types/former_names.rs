@@ -2,6 +2,8 @@
 //!
 //! Aliases of types, free functions and constants stay in the modules that export them.
 
+#![expect(non_upper_case_globals, reason = "the constants stand in for renamed enum variants")]
+
 use uuid::Uuid;
 use xxhash_rust::xxh3::Xxh3Default;
 
@@ -284,6 +286,10 @@ impl ReplyError {
     pub fn of(result: &ReplicaResult) -> Self {
         Self::from_result(result)
     }
+
+    pub const OtherValue: Self = Self::ValueConflict;
+
+    pub const WrongKind: Self = Self::UnexpectedReply;
 }
 
 #[doc(hidden)]

@@ -9,7 +9,7 @@ const REQUEST_ID_BYTES_MAX: usize = 128;
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Trace {
     request_id: Box<str>,
-    parent: Option<Box<str>>,
+    traceparent: Option<Box<str>>,
 }
 
 impl Trace {
@@ -17,7 +17,7 @@ impl Trace {
     pub fn new(request_id: &str, traceparent: Option<&str>) -> Option<Self> {
         let parent = traceparent.filter(|t| is_traceparent(t.as_bytes()));
         is_request_id(request_id.as_bytes())
-            .then(|| Self { request_id: request_id.into(), parent: parent.map(Into::into) })
+            .then(|| Self { request_id: request_id.into(), traceparent: parent.map(Into::into) })
     }
 
     pub fn request_id(&self) -> &str {
@@ -25,7 +25,7 @@ impl Trace {
     }
 
     pub fn traceparent(&self) -> Option<&str> {
-        self.parent.as_deref()
+        self.traceparent.as_deref()
     }
 }
 

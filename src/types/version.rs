@@ -56,30 +56,30 @@ impl fmt::Debug for Hlc {
 /// A hybrid logical clock. Its state is the greatest timestamp issued or observed.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct HybridClock {
-    last: Hlc,
+    last_timestamp: Hlc,
 }
 
 impl HybridClock {
     /// Creates a clock whose timestamps are all above `floor`, such as the limit reserved before a
     /// restart.
     pub fn starting_above(floor: Hlc) -> Self {
-        Self { last: floor }
+        Self { last_timestamp: floor }
     }
 
     /// Issues a timestamp above all that were issued or observed, and not behind the wall clock.
     pub fn tick(&mut self, wall_ms: u64) -> Hlc {
-        self.last = self.last.next().max(Hlc::from_ms(wall_ms));
-        self.last
+        self.last_timestamp = self.last_timestamp.next().max(Hlc::from_ms(wall_ms));
+        self.last_timestamp
     }
 
     /// Advances the clock to a timestamp received from another node, if that timestamp is later.
     pub fn observe(&mut self, seen: Hlc) {
-        self.last = self.last.max(seen);
+        self.last_timestamp = self.last_timestamp.max(seen);
     }
 
     /// Returns the current time without issuing a timestamp. It never goes back.
     pub fn now(&self, wall_ms: u64) -> Hlc {
-        self.last.max(Hlc::from_ms(wall_ms))
+        self.last_timestamp.max(Hlc::from_ms(wall_ms))
     }
 }
 

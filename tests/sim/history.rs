@@ -195,7 +195,7 @@ impl Response {
         match (failure.kind, failure.outcome) {
             (FailureKind::ConditionFailed, _) => "condition failed",
             (FailureKind::Conflict, _) => "conflict",
-            (FailureKind::KeyReused, _) => "key reused",
+            (FailureKind::IdempotencyKeyReused, _) => "key reused",
             (FailureKind::ClockSkew { .. }, _) => "clock skew",
             (FailureKind::DiskFull, Some(Outcome::NotApplied)) => "disk full",
             (_, Some(Outcome::NotApplied)) => "not applied",
@@ -274,7 +274,9 @@ impl Operation {
         let refused = self.failure().is_some_and(|f| {
             matches!(
                 f.kind,
-                FailureKind::Conflict | FailureKind::KeyReused | FailureKind::VersionsExhausted
+                FailureKind::Conflict
+                    | FailureKind::IdempotencyKeyReused
+                    | FailureKind::VersionsExhausted
             )
         });
         refused || self.outcome() == Some(Outcome::NotApplied) || self.failed_on().is_some()

@@ -140,6 +140,6 @@ fn discard_cursor(world: &World, gone: WatchGone) -> &'static str {
     *world.watch_log.lock() = None;
     match gone {
         WatchGone::Forgotten(_) => "cursor expired",
-        WatchGone::Epoch { .. } | WatchGone::Foreign => "epoch changed",
+        WatchGone::Epoch { .. } | WatchGone::ForeignCluster => "epoch changed",
     }
 }

@@ -41,16 +41,16 @@ const OWN_KEYS_MAX: u64 = 16;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Workload {
     /// Writes every key once, in order. A connection stops at its first failed write.
-    Load,
+    Preload,
     Put,
     Get,
     /// Half puts and half gets, at random.
-    Mix,
+    MixedPutGet,
     /// Conditionally updates keys that no other connection uses, sending each key's last known ETag
     /// in `If-Match`.
     Cas,
     /// Reads one key that all connections share, and then conditionally updates it.
-    CasHot,
+    CasOnSharedKey,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -64,7 +64,7 @@ enum BenchRequest {
 #[derive(Debug)]
 pub(super) struct Phase {
     pub(super) workload: Workload,
-    pub(super) spec: RequestSpec,
+    pub(super) request_spec: RequestSpec,
     /// The servers' URLs, which are assigned to the connections in round-robin order.
     pub(super) urls: Vec<String>,
     pub(super) connection_count: usize,
@@ -73,7 +73,7 @@ pub(super) struct Phase {
     /// With a fixed rate, the interval between one connection's requests. Latency is then measured
     /// from when a request was due rather than when it was sent, so that it includes the time spent
     /// waiting behind a stalled request. This avoids coordinated omission.
-    pub(super) interval: Option<Duration>,
+    pub(super) request_interval: Option<Duration>,
     /// The end of the warm-up. Earlier responses are not counted.
     pub(super) measure_from: Instant,
     /// No request starts after this time. `None` for the `--load` phase, which runs until every key
@@ -112,7 +112,7 @@ struct BenchConnection {
     get_template: Template,
     put_template: Template,
     put_if_template: Template,
-    number: u64,
+    connection_number: u64,
     /// The last known ETag of each key that this connection updates with `--op cas`.
     etags: Vec<Option<Etag>>,
     rng: SmallRng,
@@ -134,15 +134,15 @@ impl BenchConnection {
         // all in a cache.
         let mut rng = SmallRng::seed_from_u64(SystemEntropy::default().u64());
         let stagger = phase
-            .interval
+            .request_interval
             .map(|interval| interval.mul_f64(number as f64 / phase.connection_count as f64));
         let key_count = (phase.keys / phase.connection_count as u64).clamp(1, OWN_KEYS_MAX);
 
         Self {
-            get_template: Template::get(&phase.spec, host),
-            put_template: Template::put(&phase.spec, host, &mut rng),
-            put_if_template: Template::put_if(&phase.spec, host, &mut rng),
-            number: number as u64,
+            get_template: Template::get(&phase.request_spec, host),
+            put_template: Template::put(&phase.request_spec, host, &mut rng),
+            put_if_template: Template::put_if(&phase.request_spec, host, &mut rng),
+            connection_number: number as u64,
             etags: vec![None; key_count as usize],
             next_due_at: Instant::now() + stagger.unwrap_or_default(),
             phase,
@@ -163,7 +163,7 @@ impl BenchConnection {
         while end.is_none_or(|end| now < end) {
             let Some((key, workload)) = self.next_operation() else { return };
             let mut started_at = now;
-            if let Some(interval) = self.phase.interval {
+            if let Some(interval) = self.phase.request_interval {
                 started_at = self.next_due_at;
                 if end.is_some_and(|end| started_at >= end) {
                     return;
@@ -182,7 +182,7 @@ impl BenchConnection {
 
             now = Instant::now();
             let is_success = self.record(result, started_at, now).await;
-            if !is_success && self.phase.workload == Workload::Load {
+            if !is_success && self.phase.workload == Workload::Preload {
                 return;
             }
         }
@@ -191,7 +191,7 @@ impl BenchConnection {
     /// Returns the next key and operation, or `None` if all keys are loaded.
     fn next_operation(&mut self) -> Option<(u64, Workload)> {
         let keys = self.phase.keys.max(1);
-        if self.phase.workload == Workload::Load {
+        if self.phase.workload == Workload::Preload {
             let key = self.next_key.fetch_add(1, Ordering::Relaxed);
             return (key < keys).then_some((key, Workload::Put));
         }
@@ -200,11 +200,11 @@ impl BenchConnection {
         // The high bits choose the key, and the lowest bit chooses the operation.
         let random_below = |bound: u64| ((u128::from(random) * u128::from(bound)) >> 64) as u64;
         Some(match self.phase.workload {
-            Workload::Mix => {
+            Workload::MixedPutGet => {
                 (random_below(keys), if random & 1 == 0 { Workload::Put } else { Workload::Get })
             }
             Workload::Cas => (random_below(self.etags.len() as u64), Workload::Cas),
-            Workload::CasHot => (0, Workload::CasHot),
+            Workload::CasOnSharedKey => (0, Workload::CasOnSharedKey),
             workload => (random_below(keys), workload),
         })
     }
@@ -215,8 +215,8 @@ impl BenchConnection {
         match workload {
             Workload::Get => Ok(Some(self.send(BenchRequest::Get, key).await?.status)),
             Workload::Cas => self.update_own_key(key as usize).await,
-            Workload::CasHot => self.update_shared_key(key).await.map(Some),
-            Workload::Load | Workload::Put | Workload::Mix => {
+            Workload::CasOnSharedKey => self.update_shared_key(key).await.map(Some),
+            Workload::Preload | Workload::Put | Workload::MixedPutGet => {
                 Ok(Some(self.send(BenchRequest::Put, key).await?.status))
             }
         }
@@ -225,7 +225,7 @@ impl BenchConnection {
     /// Conditionally updates one of this connection's own keys.
     async fn update_own_key(&mut self, index: usize) -> io::Result<Option<u16>> {
         let known_etag = self.etags[index];
-        let key = self.number + index as u64 * self.phase.connection_count as u64;
+        let key = self.connection_number + index as u64 * self.phase.connection_count as u64;
         let response = self.send(BenchRequest::PutIf(known_etag), key).await?;
 
         let is_definite = matches!(response.status, 200 | 201 | 412);
@@ -258,8 +258,8 @@ impl BenchConnection {
 
         let salt = self.rng.next_u64();
         let request = match &operation {
-            BenchRequest::Get => self.get_template.fill(key, salt),
-            BenchRequest::Put => self.put_template.fill(key, salt),
+            BenchRequest::Get => self.get_template.fill_in_key(key, salt),
+            BenchRequest::Put => self.put_template.fill_in_key(key, salt),
             BenchRequest::PutIf(etag) => {
                 self.put_if_template.fill_conditional(key, salt, etag.as_ref())
             }
@@ -318,7 +318,7 @@ async fn connect(url: &str) -> io::Result<BenchStream> {
 async fn read_response(stream: &mut BenchStream, buffer: &mut BytesMut) -> io::Result<Response> {
     loop {
         if let Some(response) = wire::parse(buffer).map_err(|_| io::ErrorKind::InvalidData)? {
-            buffer.advance(response.length);
+            buffer.advance(response.wire_length);
             return Ok(response);
         }
 

@@ -196,7 +196,7 @@ impl Bench {
     fn prefix_deletion<'a>(&'a self, client: &'a Client) -> Option<PrefixDeletion<'a>> {
         let host = self.hosts.first()?;
         let prefix = self.prefix.as_bytes();
-        Some(PrefixDeletion { client, host, prefix, parameters: Vec::new() })
+        Some(PrefixDeletion { client, host, prefix, query_parameters: Vec::new() })
     }
 
     async fn measure(&self, client: &Client) -> Result<Report, CliError> {
@@ -211,9 +211,9 @@ impl Bench {
         let workload = match self.op {
             BenchOperation::Put => Workload::Put,
             BenchOperation::Get => Workload::Get,
-            BenchOperation::Mix => Workload::Mix,
+            BenchOperation::Mix => Workload::MixedPutGet,
             BenchOperation::Cas => Workload::Cas,
-            BenchOperation::CasHot => Workload::CasHot,
+            BenchOperation::CasHot => Workload::CasOnSharedKey,
         };
         let duration = Duration::from_secs_f64(self.seconds);
         let measure_from = Instant::now() + Duration::from_secs_f64(self.warmup);
@@ -228,7 +228,7 @@ impl Bench {
     /// Writes every key once, for `--load`.
     async fn preload(&self, hosts: &[String]) -> Result<(), CliError> {
         let started_at = Instant::now();
-        let phase = self.new_phase(Workload::Load, hosts, started_at, None)?;
+        let phase = self.new_phase(Workload::Preload, hosts, started_at, None)?;
         let tally = load::run(phase, new_tally()?).await;
         let report = tally.lock().report(started_at.elapsed());
 
@@ -252,30 +252,30 @@ impl Bench {
     ) -> Result<Phase, CliError> {
         let urls: Vec<String> =
             hosts.iter().map(|host| self.url(host)).collect::<Result<_, _>>()?;
-        let authorization = match urls.first() {
+        let authorization_header = match urls.first() {
             Some(url) if !self.etcd => authorization_line(url)?,
             _ => String::new(),
         };
 
         // Preloading runs at full speed and at the server's default consistency level.
-        let is_preload = workload == Workload::Load;
+        let is_preload = workload == Workload::Preload;
         let consistency = if is_preload { None } else { self.consistency };
         let rate = if is_preload { None } else { self.rate };
 
         let connection_count = usize::from(self.connections);
         Ok(Phase {
             workload,
-            spec: RequestSpec {
+            request_spec: RequestSpec {
                 api: if self.etcd { TargetApi::Etcd } else { TargetApi::A3 },
                 prefix: self.prefix.clone(),
                 value_bytes: self.value_bytes,
                 consistency: consistency.map(|level| level.to_string()),
-                authorization,
+                authorization_header,
             },
             urls,
             connection_count,
             keys: self.keys,
-            interval: rate
+            request_interval: rate
                 .map(|rate| Duration::from_secs_f64(connection_count as f64 / f64::from(rate))),
             measure_from,
             ends_at,

@@ -15,14 +15,14 @@ pub(super) struct BenchTally {
     /// The latencies of successful requests, in microseconds.
     latencies: Histogram<u64>,
     /// Error counts, keyed by HTTP status or by the kind of I/O error.
-    errors: BTreeMap<String, u64>,
+    error_counts: BTreeMap<String, u64>,
 }
 
 impl BenchTally {
     pub(super) fn new() -> Result<Self, hdrhistogram::CreationError> {
         Ok(Self {
             latencies: Histogram::new_with_bounds(1, LATENCY_US_MAX, 3)?,
-            errors: BTreeMap::new(),
+            error_counts: BTreeMap::new(),
         })
     }
 
@@ -32,7 +32,7 @@ impl BenchTally {
     }
 
     pub(super) fn record_error(&mut self, kind: String) {
-        *self.errors.entry(kind).or_default() += 1;
+        *self.error_counts.entry(kind).or_default() += 1;
     }
 
     pub(super) fn report(&self, duration: Duration) -> Report {
@@ -44,7 +44,7 @@ impl BenchTally {
             operations,
             seconds: duration.as_secs_f64(),
             operations_per_second: operations as f64 / duration.as_secs_f64().max(f64::EPSILON),
-            errors: self.errors.clone(),
+            errors: self.error_counts.clone(),
             latency_ms: Latency {
                 mean: self.latencies.mean() / 1000.0,
                 p50: quantile_ms(0.5),

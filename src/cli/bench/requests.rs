@@ -38,7 +38,7 @@ pub(super) struct RequestSpec {
     /// `one`, `quorum`, `all` or `linearizable`. `None` uses the server's default.
     pub(super) consistency: Option<String>,
     /// The complete `Authorization` header line, or an empty string.
-    pub(super) authorization: String,
+    pub(super) authorization_header: String,
 }
 
 /// The bytes of a request, with the positions of its key and value.
@@ -61,7 +61,7 @@ impl Template {
             TargetApi::A3 => {
                 let (host, base) = split_path(host);
                 let query = spec.query_string();
-                let authorization = &spec.authorization;
+                let authorization = &spec.authorization_header;
 
                 let before_key = format!("GET {base}{}", key_path(spec.prefix.as_bytes()));
                 let after_key = format!("{query} HTTP/1.1\r\nHost: {host}\r\n{authorization}\r\n");
@@ -113,7 +113,7 @@ impl Template {
     fn a3_put(spec: &RequestSpec, host: &str, extra_headers: &str, value: &[u8]) -> Self {
         let (host, base) = split_path(host);
         let query = spec.query_string();
-        let authorization = &spec.authorization;
+        let authorization = &spec.authorization_header;
         let length = value.len();
 
         let before_key = format!("PUT {base}{}", key_path(spec.prefix.as_bytes()));
@@ -153,7 +153,7 @@ impl Template {
 
     /// Writes the key number into the request and returns the finished bytes. For a put, `salt`
     /// also replaces the first bytes of the value.
-    pub(super) fn fill(&mut self, key: u64, salt: u64) -> &[u8] {
+    pub(super) fn fill_in_key(&mut self, key: u64, salt: u64) -> &[u8] {
         let digits = key_digits(key);
         match self.api {
             TargetApi::A3 => {
@@ -179,7 +179,8 @@ impl Template {
         &self.bytes
     }
 
-    /// Like [`Self::fill`], but requires the key to match `etag`, or to be absent if it is `None`.
+    /// Like [`Self::fill_in_key`], but requires the key to match `etag`, or to be absent if it is
+    /// `None`.
     pub(super) fn fill_conditional(&mut self, key: u64, salt: u64, etag: Option<&Etag>) -> &[u8] {
         if let Some(offset) = self.condition_offset {
             let line = &mut self.bytes[offset..offset + CONDITION_BYTES];
@@ -189,7 +190,7 @@ impl Template {
             line[name.len()..length].copy_from_slice(value);
             line[length..].fill(b' ');
         }
-        self.fill(key, salt)
+        self.fill_in_key(key, salt)
     }
 }
 
@@ -204,7 +205,7 @@ impl RequestSpec {
         self.consistency.as_ref().map(|level| format!("?consistency={level}")).unwrap_or_default()
     }
 
-    /// Returns a placeholder key of the right length, for [`Template::fill`] to overwrite.
+    /// Returns a placeholder key of the right length, for [`Template::fill_in_key`] to overwrite.
     fn placeholder_key(&self) -> String {
         let digits = "0".repeat(KEY_DIGITS);
         match self.api {
@@ -253,7 +254,7 @@ mod tests {
             prefix: "0000000000/".into(),
             value_bytes,
             consistency: consistency.map(str::to_owned),
-            authorization: String::new(),
+            authorization_header: String::new(),
         }
     }
 
@@ -272,15 +273,15 @@ mod tests {
         let mut get = Template::get(&spec(TargetApi::A3, Some("one"), 0), "h:1");
         let expected =
             "GET /kv/0000000000%2F0000000042?consistency=one HTTP/1.1\r\nHost: h:1\r\n\r\n";
-        assert_eq!(get.fill(42, 0), expected.as_bytes());
+        assert_eq!(get.fill_in_key(42, 0), expected.as_bytes());
 
         let mut put = Template::put(&spec(TargetApi::A3, None, 100), "h:1", &mut rng());
-        let (head, value) = split(put.fill(7, 1));
+        let (head, value) = split(put.fill_in_key(7, 1));
         assert!(head.starts_with("PUT /kv/0000000000%2F0000000007 HTTP/1.1\r\n"));
         assert!(head.contains("Content-Length: 100\r\n"));
         assert_eq!(value.len(), 100);
 
-        let (_, other) = split(put.fill(7, 2));
+        let (_, other) = split(put.fill_in_key(7, 2));
         assert_eq!(other.len(), 100);
         assert_ne!(value, other);
         assert_eq!(value[SALT_BYTES..], other[SALT_BYTES..]);
@@ -319,7 +320,7 @@ mod tests {
     #[test]
     fn etcd_requests_have_the_given_key_and_a_changing_value() {
         let mut get = Template::get(&spec(TargetApi::Etcd, Some("one"), 0), "h:1");
-        let (head, body) = split(get.fill(42, 0));
+        let (head, body) = split(get.fill_in_key(42, 0));
         let body_length = format!("Content-Length: {}\r\n", body.len());
         assert!(head.starts_with("POST /v3/kv/range HTTP/1.1\r\n"));
         assert!(head.contains(&body_length));
@@ -330,7 +331,7 @@ mod tests {
 
         let mut put = Template::put(&spec(TargetApi::Etcd, None, 100), "h:1", &mut rng());
         let values = [1, 2].map(|salt| {
-            let (_, body) = split(put.fill(42, salt));
+            let (_, body) = split(put.fill_in_key(42, salt));
             let body: Value = serde_json::from_slice(&body).unwrap();
             assert_eq!(body["key"], key);
             BASE64_STANDARD.decode(body["value"].as_str().unwrap()).unwrap()
@@ -347,9 +348,9 @@ mod tests {
                 let spec = spec(api, None, length);
                 let mut put = Template::put(&spec, "h", &mut rng());
                 let before = put.bytes.len();
-                assert_eq!(put.fill(1, u64::MAX).len(), before);
+                assert_eq!(put.fill_in_key(1, u64::MAX).len(), before);
 
-                let (_, body) = split(put.fill(1, 5));
+                let (_, body) = split(put.fill_in_key(1, 5));
                 match api {
                     TargetApi::A3 => assert_eq!(body.len(), length),
                     TargetApi::Etcd => {

@@ -39,7 +39,7 @@ impl Etag {
 pub(super) struct Response {
     pub(super) status: u16,
     /// How many bytes of the buffer the response occupies, including its headers.
-    pub(super) length: usize,
+    pub(super) wire_length: usize,
     /// Whether the server will close the connection after this response.
     pub(super) closes_connection: bool,
     pub(super) etag: Option<Etag>,
@@ -64,27 +64,29 @@ pub(super) fn parse(buffer: &[u8]) -> Result<Option<Response>, InvalidResponse> 
     if (100..200).contains(&head.status) {
         // Skip an interim response, and parse the final one that follows it.
         let rest = parse(&buffer[head_length..])?;
-        return Ok(rest.map(|r| Response { length: head_length + r.length, ..r }));
+        return Ok(rest.map(|r| Response { wire_length: head_length + r.wire_length, ..r }));
     }
 
     let body = &buffer[head_length..];
     let body_length = match head.body {
-        BodyFraming::Length(length) if length > BODY_BYTES_MAX => return Err(InvalidResponse),
-        BodyFraming::Length(length) => (body.len() >= length).then_some(length),
+        BodyFraming::ContentLength(length) if length > BODY_BYTES_MAX => {
+            return Err(InvalidResponse);
+        }
+        BodyFraming::ContentLength(length) => (body.len() >= length).then_some(length),
         BodyFraming::Chunked => chunked_length(body)?,
     };
 
     let ResponseHead { status, closes_connection: close, etag, .. } = head;
     Ok(body_length.map(|length| Response {
         status,
-        length: head_length + length,
+        wire_length: head_length + length,
         closes_connection: close,
         etag,
     }))
 }
 
 enum BodyFraming {
-    Length(usize),
+    ContentLength(usize),
     Chunked,
 }
 
@@ -121,9 +123,9 @@ impl ResponseHead {
         }
 
         let body = match (status, is_chunked, length) {
-            (204 | 304 | 100..200, _, _) => BodyFraming::Length(0),
+            (204 | 304 | 100..200, _, _) => BodyFraming::ContentLength(0),
             (_, true, _) => BodyFraming::Chunked,
-            (_, false, Some(length)) => BodyFraming::Length(length),
+            (_, false, Some(length)) => BodyFraming::ContentLength(length),
             (_, false, None) => return Err(InvalidResponse),
         };
         Ok(Self { status, body, closes_connection: close, etag })
@@ -157,7 +159,7 @@ fn chunked_length(body: &[u8]) -> Result<Option<usize>, InvalidResponse> {
 
     // Skip the trailers, which end with a blank line.
     loop {
-        let Some(line_length) = find(&body[offset..], b"\r\n") else { return Ok(None) };
+        let Some(line_length) = find_subslice(&body[offset..], b"\r\n") else { return Ok(None) };
         offset += line_length + 2;
         if line_length == 0 {
             return Ok(Some(offset));
@@ -170,7 +172,7 @@ fn parse_number(text: &[u8]) -> Option<usize> {
     str::from_utf8(text).ok().filter(|text| !text.starts_with('+'))?.parse().ok()
 }
 
-fn find(haystack: &[u8], needle: &[u8]) -> Option<usize> {
+fn find_subslice(haystack: &[u8], needle: &[u8]) -> Option<usize> {
     haystack.windows(needle.len()).position(|window| window == needle)
 }
 
@@ -189,16 +191,17 @@ mod tests {
 
     fn response(
         status: u16,
-        length: usize,
+        wire_length: usize,
         close: bool,
     ) -> Result<Option<Response>, InvalidResponse> {
-        Ok(Some(Response { status, length, closes_connection: close, etag: None }))
+        Ok(Some(Response { status, wire_length, closes_connection: close, etag: None }))
     }
 
     #[test]
     fn response_length_follows_its_framing() {
         let etag = Etag::parse(b"\"1-1-0\"");
-        let plain = Response { status: 201, length: PLAIN.len(), closes_connection: false, etag };
+        let plain =
+            Response { status: 201, wire_length: PLAIN.len(), closes_connection: false, etag };
 
         assert_eq!(parse(PLAIN), Ok(Some(plain)));
         assert_eq!(parse(CHUNKED), response(200, CHUNKED.len(), false));
@@ -219,7 +222,7 @@ mod tests {
             }
 
             let two = [whole, PLAIN].concat();
-            assert_eq!(parse(&two).map(|r| r.map(|r| r.length)), Ok(Some(whole.len())));
+            assert_eq!(parse(&two).map(|r| r.map(|r| r.wire_length)), Ok(Some(whole.len())));
         }
     }
 

@@ -37,8 +37,8 @@ pub(in crate::cli) async fn address_of(node: u16) -> Result<String, CliError> {
 
     let state = request_state(&dir, &ControlRequest::Ls).await?;
     let reason = match state.node(node) {
-        Ok(row) if row.pid.is_some() => return Ok(row.http.clone()),
-        Ok(row) if row.left => {
+        Ok(row) if row.pid.is_some() => return Ok(row.http_address.clone()),
+        Ok(row) if row.has_left => {
             format!("n{node} has left the cluster; a3 dev ls lists the remaining nodes")
         }
         Ok(_) => format!("n{node} is not running; start it with a3 dev start {node}"),
@@ -63,7 +63,7 @@ pub(in crate::cli) async fn addresses_in_dir(dir: &Path) -> Result<Vec<String>, 
     }
 
     use_dev_cluster(dir);
-    Ok(state.running_nodes().map(|row| row.http.clone()).collect())
+    Ok(state.running_nodes().map(|row| row.http_address.clone()).collect())
 }
 
 /// Returns the addresses of all running `a3 dev` nodes, if `address` is a node in that cluster.
@@ -77,8 +77,8 @@ pub(in crate::cli) async fn addresses_of_cluster_at(address: &str) -> Option<Vec
 /// cluster. Such an address may belong to a production node that is down, and writes meant for that
 /// node must not fail over to a test cluster.
 fn running_addresses(state: &DevState, address: &str) -> Option<Vec<String>> {
-    let has_address = state.nodes.iter().any(|row| row.http == address);
-    has_address.then(|| state.running_nodes().map(|row| row.http.clone()).collect())
+    let has_address = state.nodes.iter().any(|row| row.http_address == address);
+    has_address.then(|| state.running_nodes().map(|row| row.http_address.clone()).collect())
 }
 
 #[cfg(test)]

@@ -30,14 +30,19 @@ pub(in crate::cli) struct Host {
     /// Whether `--host` was omitted. In that case, if the default address belongs to `a3 dev`, any
     /// node of that cluster may be used.
     is_default: bool,
-    in_use: Arc<Mutex<Option<String>>>,
+    current_address: Arc<Mutex<Option<String>>>,
     timeout: Option<Duration>,
 }
 
 impl Host {
     /// Creates a host from a single `host:port` address.
     pub(in crate::cli) fn from_address(address: String) -> Self {
-        Self { addresses: vec![address], is_default: false, in_use: Arc::default(), timeout: None }
+        Self {
+            addresses: vec![address],
+            is_default: false,
+            current_address: Arc::default(),
+            timeout: None,
+        }
     }
 
     pub(in crate::cli) fn is_default(&self) -> bool {
@@ -73,13 +78,13 @@ impl Host {
 
     /// Returns the currently selected address, or `None` if none has been chosen yet.
     pub(in crate::cli) fn in_use(&self) -> Option<String> {
-        self.in_use.lock().clone()
+        self.current_address.lock().clone()
     }
 
     /// Selects the address for subsequent requests. Pass `None` to make the next request choose an
     /// address again.
     pub(in crate::cli) fn set_in_use(&self, address: Option<String>) {
-        *self.in_use.lock() = address;
+        *self.current_address.lock() = address;
     }
 
     /// Returns the value of `--timeout`.
@@ -117,7 +122,7 @@ impl FromStr for Host {
             return Err(INVALID_ADDRESS.into());
         }
 
-        Ok(Self { addresses, is_default: false, in_use: Arc::default(), timeout: None })
+        Ok(Self { addresses, is_default: false, current_address: Arc::default(), timeout: None })
     }
 }
 

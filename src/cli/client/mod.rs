@@ -71,13 +71,13 @@ pub(super) struct KeyRequestArgs {
 impl KeyRequestArgs {
     /// Returns the URL path and query for a key, with `extra` appended to the query.
     pub(super) fn path(&self, key: &KeyArg, extra: Option<String>) -> String {
-        let query: Vec<String> = self.parameters().into_iter().chain(extra).collect();
+        let query: Vec<String> = self.query_parameters().into_iter().chain(extra).collect();
         let path = key_path(&key.0);
         if query.is_empty() { path } else { format!("{path}?{}", query.join("&")) }
     }
 
     /// Returns the query parameters that apply to both single-key and batch requests.
-    pub(super) fn parameters(&self) -> Vec<String> {
+    pub(super) fn query_parameters(&self) -> Vec<String> {
         let consistency = self.consistency.map(|level| format!("consistency={level}"));
         consistency.into_iter().chain(timeout_parameter(&self.target.host)).collect()
     }
@@ -148,12 +148,12 @@ enum Probe {
 /// Sends requests and reuses connections.
 #[derive(Clone)]
 pub(super) struct Client {
-    http: HyperClient<Connector, Full<Bytes>>,
+    http_client: HyperClient<Connector, Full<Bytes>>,
 }
 
 impl Client {
     pub(super) fn new() -> Self {
-        Self { http: HyperClient::builder(TokioExecutor::new()).build(Connector::new()) }
+        Self { http_client: HyperClient::builder(TokioExecutor::new()).build(Connector::new()) }
     }
 
     pub(super) async fn get(&self, host: &Host, path: &str) -> Result<RestResponse, CliError> {
@@ -179,7 +179,7 @@ impl Client {
         request: Request<Full<Bytes>>,
     ) -> Result<RestResponse, CliError> {
         let response =
-            self.http.request(request).await.map_err(|e| transport_error(address, &e))?;
+            self.http_client.request(request).await.map_err(|e| transport_error(address, &e))?;
         let (head, body) = response.into_parts();
         let body = body.collect().await.map_err(|e| truncated_response_error(address, &e))?;
 

@@ -43,11 +43,11 @@ enum AttemptOutcome {
     /// The request succeeded, or failed with one of the [`DEFINITIVE_CODES`].
     Definitive,
     /// The request had no effect, and another node would reject it, too.
-    Rejected,
+    RejectedByAnyNode,
     /// The request had no effect, and another node may serve it.
-    NotServed,
+    NotServedByThisNode,
     /// The request may or may not have taken effect.
-    InDoubt,
+    OutcomeUnknown,
 }
 
 impl AttemptOutcome {
@@ -55,22 +55,24 @@ impl AttemptOutcome {
         let response = match attempt {
             Ok(response) if response.status < 400 => return Self::Definitive,
             Ok(response) => response,
-            Err(CliError::Unreachable(_)) => return Self::NotServed,
-            Err(CliError::Unanswered(_)) => return Self::InDoubt,
-            Err(_) => return Self::Rejected,
+            Err(CliError::Unreachable(_)) => return Self::NotServedByThisNode,
+            Err(CliError::Unanswered(_)) => return Self::OutcomeUnknown,
+            Err(_) => return Self::RejectedByAnyNode,
         };
 
         match serde_json::from_slice::<ProblemBody>(&response.body) {
             Ok(ProblemBody { outcome: Some(outcome), .. })
                 if outcome != WriteOutcome::NotApplied =>
             {
-                Self::InDoubt
+                Self::OutcomeUnknown
             }
             Ok(problem) if DEFINITIVE_CODES.contains(&problem.code.as_str()) => Self::Definitive,
-            Ok(problem) if NODE_SPECIFIC_CODES.contains(&problem.code.as_str()) => Self::NotServed,
+            Ok(problem) if NODE_SPECIFIC_CODES.contains(&problem.code.as_str()) => {
+                Self::NotServedByThisNode
+            }
             // An error page from a proxy, which may already have forwarded the request.
-            Err(_) if response.status >= 500 => Self::InDoubt,
-            _ => Self::Rejected,
+            Err(_) if response.status >= 500 => Self::OutcomeUnknown,
+            _ => Self::RejectedByAnyNode,
         }
     }
 }
@@ -106,9 +108,11 @@ impl Client {
         let attempt = loop {
             let attempt = send_to(address.clone()).await;
             match AttemptOutcome::classify(&attempt) {
-                AttemptOutcome::Definitive | AttemptOutcome::Rejected => return attempt,
-                AttemptOutcome::InDoubt if !method.is_safe() => break attempt,
-                AttemptOutcome::InDoubt | AttemptOutcome::NotServed => tried.push(address.clone()),
+                AttemptOutcome::Definitive | AttemptOutcome::RejectedByAnyNode => return attempt,
+                AttemptOutcome::OutcomeUnknown if !method.is_safe() => break attempt,
+                AttemptOutcome::OutcomeUnknown | AttemptOutcome::NotServedByThisNode => {
+                    tried.push(address.clone())
+                }
             }
 
             // Stop failing over if the best available node is one that we have already tried,
@@ -119,7 +123,7 @@ impl Client {
             }
         };
 
-        if AttemptOutcome::classify(&attempt) == AttemptOutcome::InDoubt
+        if AttemptOutcome::classify(&attempt) == AttemptOutcome::OutcomeUnknown
             && headers.contains_key(IDEMPOTENCY_KEY)
         {
             for delay in RETRY_DELAYS {

@@ -22,10 +22,12 @@ pub(super) const BEHIND_PROXY_REASON: &str = "it is behind a proxy";
 #[derive(Debug, Default, Serialize)]
 pub(super) struct NodeReport {
     /// Why the node could not be queried.
-    pub(super) not_asked: Option<String>,
+    #[serde(rename = "not_asked")]
+    pub(super) query_error: Option<String>,
     pub(super) ready: Option<bool>,
     /// The readiness checks that are failing.
-    pub(super) waits_for: Vec<String>,
+    #[serde(rename = "waits_for")]
+    pub(super) failing_checks: Vec<String>,
     pub(super) up_seconds: Option<f64>,
     /// How far the node's clock is ahead of the median of all members' clocks.
     pub(super) clock_skew_seconds: Option<f64>,
@@ -41,9 +43,9 @@ pub(super) struct NodeReport {
 }
 
 /// Queries the member at `address`. `source` is the node that reported that address.
-pub(super) async fn query(client: &Client, source: &Host, address: &str) -> NodeReport {
+pub(super) async fn query_member(client: &Client, source: &Host, address: &str) -> NodeReport {
     let not_asked =
-        |reason: String| NodeReport { not_asked: Some(reason), ..NodeReport::default() };
+        |reason: String| NodeReport { query_error: Some(reason), ..NodeReport::default() };
     if source.is_proxy() {
         return not_asked(BEHIND_PROXY_REASON.to_owned());
     }
@@ -74,9 +76,9 @@ fn parse_report(ready: &RestResponse, metrics: &RestResponse) -> NodeReport {
         now.and_then(|date| date.duration_since(UNIX_EPOCH).ok()).map(|since| since.as_secs_f64());
 
     NodeReport {
-        not_asked: None,
+        query_error: None,
         ready: Some((200..300).contains(&ready.status)),
-        waits_for: failed_checks(ready),
+        failing_checks: failed_checks(ready),
         up_seconds: now
             .zip(metric("process_start_time_seconds"))
             .map(|(now, started_at)| (now - started_at).max(0.0)),
@@ -141,7 +143,7 @@ mod tests {
         let report = parse_report(&ready, &response(200, metrics));
 
         assert_eq!(
-            (report.ready, report.waits_for),
+            (report.ready, report.failing_checks),
             (Some(false), vec!["draining: finishing".to_owned()])
         );
         assert_eq!((report.up_seconds, report.clock_skew_seconds), (Some(119.5), Some(-0.25)));

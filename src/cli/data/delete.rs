@@ -57,7 +57,7 @@ impl Delete {
         self.write.send(Method::DELETE, &key, None, HeaderMap::new(), Bytes::new())?;
 
         if let Some(hint) = prefix_hint(&key.0) {
-            output.hint(&hint);
+            output.print_hint(&hint);
         }
         Ok(())
     }
@@ -85,8 +85,8 @@ fn prefix_hint(key: &[u8]) -> Option<String> {
 async fn delete_prefix(write: &WriteArgs, prefix: &[u8], yes: bool) -> Result<(), CliError> {
     let client = Client::new();
     let host = &write.request.target.host;
-    let parameters = write.request.parameters();
-    let deletion = PrefixDeletion { client: &client, host, prefix, parameters };
+    let query_parameters = write.request.query_parameters();
+    let deletion = PrefixDeletion { client: &client, host, prefix, query_parameters };
     if !yes {
         confirm_deletion(&deletion, write.output).await?;
     }

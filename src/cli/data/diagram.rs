@@ -19,7 +19,7 @@ const TEXT_COLUMNS_MIN: usize = 24;
 pub(super) fn render_diagram(trace: &TraceBody) -> String {
     let gaps = trace.nodes.len().saturating_sub(1).max(1);
     let spacing = (LANES_COLUMNS / gaps).clamp(LANE_SPACING_MIN, LANE_SPACING_MAX);
-    let lanes = Lanes { nodes: &trace.nodes, spacing };
+    let lanes = DiagramLanes { nodes: &trace.nodes, spacing };
 
     let names = trace.nodes.iter().map(|node| format!("{:1$}", node.to_string(), lanes.spacing));
     let mut lines = vec![format!("{:>6}  {}", "ms", names.collect::<String>())];
@@ -38,13 +38,13 @@ pub(super) fn render_diagram(trace: &TraceBody) -> String {
     lines.iter().map(printable).collect::<Vec<_>>().join("\n")
 }
 
-struct Lanes<'a> {
+struct DiagramLanes<'a> {
     nodes: &'a [NodeName],
     /// The distance between two lanes, in columns.
     spacing: usize,
 }
 
-impl Lanes<'_> {
+impl DiagramLanes<'_> {
     /// Draws one step. Text that does not fit beside the drawing wraps onto additional lines.
     fn draw_step(&self, step: &TraceStepBody) -> Vec<String> {
         let node = self.column(&step.node);

@@ -353,19 +353,19 @@ impl ExportWriter {
 struct LastLine {
     line: Vec<u8>,
     /// Whether the line is complete and the next byte begins another one.
-    complete: bool,
+    is_complete: bool,
 }
 
 impl LastLine {
     fn push(&mut self, bytes: &[u8]) {
         for piece in bytes.split_inclusive(|byte| *byte == b'\n') {
-            if std::mem::take(&mut self.complete) {
+            if std::mem::take(&mut self.is_complete) {
                 self.line.clear();
             }
 
             let capacity = (LAST_LINE_BYTES_MAX + 1).saturating_sub(self.line.len());
             self.line.extend_from_slice(piece.get(..capacity).unwrap_or(piece));
-            self.complete = piece.ends_with(b"\n");
+            self.is_complete = piece.ends_with(b"\n");
         }
     }
 
@@ -374,7 +374,7 @@ impl LastLine {
     /// # Errors
     /// Returns the reason why the export is incomplete.
     fn parse_summary(&self) -> Result<ExportEndBody, String> {
-        if self.complete
+        if self.is_complete
             && let Ok(ExportEndLine { end }) = serde_json::from_slice(&self.line)
         {
             return Ok(end);

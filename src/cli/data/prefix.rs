@@ -20,7 +20,7 @@ pub(in crate::cli) struct PrefixDeletion<'a> {
     pub(in crate::cli) host: &'a Host,
     pub(in crate::cli) prefix: &'a [u8],
     /// The query parameters to send with each batch.
-    pub(in crate::cli) parameters: Vec<String>,
+    pub(in crate::cli) query_parameters: Vec<String>,
 }
 
 #[derive(Debug, Default, PartialEq)]
@@ -66,7 +66,7 @@ pub(super) async fn fetch_page(
 /// Explains an empty result if the prefix looks like a glob pattern.
 pub(super) fn warn_about_wildcard(prefix: &[u8], output: Output) {
     if prefix.contains(&b'*') {
-        output.hint("no key has this prefix; * is not a wildcard here, so leave it out");
+        output.print_hint("no key has this prefix; * is not a wildcard here, so leave it out");
     }
 }
 
@@ -101,7 +101,7 @@ impl PrefixDeletion<'_> {
 
     async fn delete(&self, items: &[ItemBody<'_>]) -> Result<Value, CliError> {
         let operations: Vec<Value> = items.iter().map(delete_operation).collect();
-        let path = match &self.parameters[..] {
+        let path = match &self.query_parameters[..] {
             [] => "/batch".to_owned(),
             parameters => format!("/batch?{}", parameters.join("&")),
         };

@@ -64,7 +64,7 @@ impl Put {
         self.write.send(Method::PUT, &self.key, self.ttl, headers, value)?;
 
         if stdin_was_empty {
-            output.hint(
+            output.print_hint(
                 "the value is empty because stdin was empty. Without a value, or with -, a3 put \
                  reads stdin. To store a dash: printf - | a3 put KEY",
             );

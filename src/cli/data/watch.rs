@@ -77,7 +77,7 @@ struct WatchLine<'a> {
 struct WatchProgress {
     cursor: Option<String>,
     /// How many more changes to print before `--limit` is reached.
-    remaining: u64,
+    remaining_changes: u64,
     /// Whether the current connection has delivered at least one event.
     has_received_event: bool,
 }
@@ -95,7 +95,7 @@ impl Watch {
         }
         let mut progress = WatchProgress {
             cursor: self.cursor.clone(),
-            remaining: self.limit.unwrap_or(u64::MAX),
+            remaining_changes: self.limit.unwrap_or(u64::MAX),
             has_received_event: false,
         };
 
@@ -103,7 +103,8 @@ impl Watch {
         let mut attempts = 0;
         loop {
             let host = hosts[index % hosts.len()].clone();
-            let error = match self.follow(&client, &host, &mut hosts, &mut progress).await {
+            let error = match self.stream_from_node(&client, &host, &mut hosts, &mut progress).await
+            {
                 Ok(()) => return Ok(()),
                 Err(error) if error.is_unavailable() => error,
                 Err(error) => return Err(error),
@@ -136,7 +137,7 @@ impl Watch {
     }
 
     /// Prints the changes from one node until the limit is reached.
-    async fn follow(
+    async fn stream_from_node(
         &self,
         client: &Client,
         host: &Host,
@@ -162,8 +163,8 @@ impl Watch {
                     continue;
                 }
 
-                progress.remaining -= 1;
-                if !self.print(&event)? || progress.remaining == 0 {
+                progress.remaining_changes -= 1;
+                if !self.print(&event)? || progress.remaining_changes == 0 {
                     return Ok(());
                 }
             }

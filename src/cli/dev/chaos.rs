@@ -109,7 +109,8 @@ pub(super) async fn run(dir: &Path, seed: u64) -> ! {
 
 async fn inject_and_heal(dir: &Path, schedule: &mut ChaosSchedule) -> Result<(), CliError> {
     let state = request_state(dir, &ControlRequest::Ls).await?;
-    let nodes: Vec<u16> = state.nodes.iter().filter(|row| !row.left).map(|row| row.node).collect();
+    let nodes: Vec<u16> =
+        state.nodes.iter().filter(|row| !row.has_left).map(|row| row.node).collect();
     let Some(ChaosFault { inject, heal, seconds }) = schedule.next(&nodes) else { return Ok(()) };
 
     request_state(dir, &inject).await?;

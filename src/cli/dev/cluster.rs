@@ -442,11 +442,11 @@ impl DevNode {
                 None if self.saved.left => LEFT.to_owned(),
                 None => self.last_exit.clone(),
             },
-            http: self.node.http_host().to_string(),
-            mesh: self.node.mesh_address(),
+            http_address: self.node.http_host().to_string(),
+            mesh_address: self.node.mesh_address(),
             data_dir: self.node.data_dir.clone(),
-            log: self.node.log_path.clone(),
-            left: self.saved.left,
+            log_path: self.node.log_path.clone(),
+            has_left: self.saved.left,
         }
     }
 }

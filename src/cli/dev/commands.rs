@@ -321,7 +321,7 @@ impl DevClusterArgs {
 
         let mut faults: Vec<String> =
             state.faults.names().iter().map(ToString::to_string).collect();
-        faults.extend(state.drops.iter().map(|node| format!("drop n{node}")));
+        faults.extend(state.pending_response_drops.iter().map(|node| format!("drop n{node}")));
         let faults = match &faults[..] {
             [] => String::new(),
             faults => format!("\n\nfaults: {}", faults.join("; ")),
@@ -336,8 +336,8 @@ impl DevClusterArgs {
         let cells = |row: &DevNodeRow| {
             let pid = row.pid.map_or_else(|| "-".to_owned(), |pid| pid.to_string());
             let name = format!("n{}", row.node);
-            let rest = format!("http://{}", row.http);
-            vec![name, pid, row.state.clone(), rest, row.mesh.clone()]
+            let rest = format!("http://{}", row.http_address);
+            vec![name, pid, row.state.clone(), rest, row.mesh_address.clone()]
         };
 
         let mut wide = output::new_table(&header);
@@ -359,7 +359,7 @@ impl DevClusterArgs {
 
     /// Formats a newly started node and the URLs that it serves.
     fn format_node_urls(&self, row: &DevNodeRow) -> String {
-        let url = format!("http://{}", row.http);
+        let url = format!("http://{}", row.http_address);
         format!(
             "{}\n\nconsole     {url}/\nSwagger UI  {url}/swagger-ui/\nmetrics     {url}/metrics",
             self.render_table(std::slice::from_ref(row))
@@ -419,7 +419,7 @@ fn nodes_across_cut(
     }
 
     if from.is_empty() {
-        let others = state.nodes.iter().filter(|row| !row.left && !group.contains(&row.node));
+        let others = state.nodes.iter().filter(|row| !row.has_left && !group.contains(&row.node));
         from.extend(others.map(|row| row.node));
     }
     if from.is_empty() || from.iter().any(|node| group.contains(node)) {
@@ -451,8 +451,11 @@ pub(super) async fn apply(dir: &Path, request: &ControlRequest) -> Result<DevSta
 
             // Report any node that died while we were waiting.
             for row in reply.running_nodes().filter_map(|row| state.node(row.node).ok()) {
-                if row.pid.is_none() && !row.left {
-                    return Err(error_with_log(&format!("n{} {}", row.node, row.state), &row.log));
+                if row.pid.is_none() && !row.has_left {
+                    return Err(error_with_log(
+                        &format!("n{} {}", row.node, row.state),
+                        &row.log_path,
+                    ));
                 }
             }
         }
@@ -463,7 +466,7 @@ pub(super) async fn apply(dir: &Path, request: &ControlRequest) -> Result<DevSta
 
 async fn show_load(args: &DevClusterArgs, show_cases: bool) -> Result<(), CliError> {
     let state = request_state(&args.select_cluster_dir().await?, &ControlRequest::Ls).await?;
-    let report = state.load.ok_or_else(|| {
+    let report = state.load_report.ok_or_else(|| {
         CliError::NotFound("the workload has not run yet; start it with a3 dev load on".into())
     })?;
     if args.output.is_json() {
@@ -538,9 +541,9 @@ async fn fetch_row(dir: &Path, node: u16) -> Result<DevNodeRow, CliError> {
 
 async fn wait_ready(dir: &Path, row: &DevNodeRow) -> Result<(), CliError> {
     let client = Client::new();
-    let host = Host::from_address(row.http.clone());
+    let host = Host::from_address(row.http_address.clone());
     let node = row.node;
-    output::print_note(&format!("starting n{node}; its log is {}", row.log.display()));
+    output::print_note(&format!("starting n{node}; its log is {}", row.log_path.display()));
 
     let deadline = Instant::now() + READY_TIMEOUT;
     loop {
@@ -551,14 +554,14 @@ async fn wait_ready(dir: &Path, row: &DevNodeRow) -> Result<(), CliError> {
         let current = fetch_row(dir, node).await?;
         if current.pid != row.pid {
             let message = format!("n{node} {} before it was ready", current.state);
-            return Err(error_with_log(&message, &current.log));
+            return Err(error_with_log(&message, &current.log_path));
         }
         if Instant::now() >= deadline {
             let message = format!(
                 "n{node} is running, but not ready after {} s: {error}",
                 READY_TIMEOUT.as_secs()
             );
-            return Err(error_with_log(&message, &current.log));
+            return Err(error_with_log(&message, &current.log_path));
         }
         sleep(POLL_INTERVAL).await;
     }

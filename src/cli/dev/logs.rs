@@ -90,11 +90,11 @@ impl LogReader {
     /// Returns the last `count` unread lines from each node, merged in chronological order.
     pub(super) fn read(&mut self, nodes: &[DevNodeRow], count: usize) -> Vec<LogLine> {
         let mut lines = Vec::new();
-        for DevNodeRow { node, log, .. } in nodes {
+        for DevNodeRow { node, log_path, .. } in nodes {
             // A line without a timestamp, such as a startup error, inherits the previous line's
             // timestamp for sorting.
             let mut time = String::new();
-            for text in last_lines(log, self.offsets.entry(*node).or_default(), count) {
+            for text in last_lines(log_path, self.offsets.entry(*node).or_default(), count) {
                 time = line_timestamp(&text).map_or(time, str::to_owned);
                 lines.push((time.clone(), LogLine { node: *node, text }));
             }

@@ -361,7 +361,7 @@ async fn serve_control(
     control: &ControlListener,
 ) -> Result<(), CliError> {
     loop {
-        let next = control.next().await;
+        let next = control.next_request().await;
         let (request, stream) =
             next.map_err(|e| CliError::Failed(format!("cannot accept control connections: {e}")))?;
 

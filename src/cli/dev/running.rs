@@ -120,8 +120,11 @@ impl RunningCluster {
 
     /// Starts a new workload with fresh statistics, replacing any previous one.
     pub(super) fn start_load(&mut self, pace: PaceOverrides) {
-        let hosts =
-            self.state().running_nodes().map(|row| Host::from_address(row.http.clone())).collect();
+        let hosts = self
+            .state()
+            .running_nodes()
+            .map(|row| Host::from_address(row.http_address.clone()))
+            .collect();
         self.load = Some(CounterWorkload::new(pace, hosts, &self.tasks));
     }
 
@@ -340,7 +343,7 @@ impl RunningCluster {
                 .cluster
                 .node_rows()
                 .iter()
-                .filter(|row| !row.left)
+                .filter(|row| !row.has_left)
                 .map(|row| row.node)
                 .collect(),
         })
@@ -374,8 +377,8 @@ impl RunningCluster {
             serial: self.state_version,
             nodes: self.cluster.node_rows(),
             faults: self.faults.clone(),
-            drops: self.pending_response_drops.clone(),
-            load: self.load.as_ref().map(CounterWorkload::report),
+            pending_response_drops: self.pending_response_drops.clone(),
+            load_report: self.load.as_ref().map(CounterWorkload::report),
             step: self.steps.progress(),
             setup: self.steps.setup(),
         }

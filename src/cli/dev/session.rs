@@ -73,7 +73,7 @@ impl DevSession {
         let state = request_state(&self.dir, &ControlRequest::Ls).await?;
         let row = state.running_nodes().next().or(state.nodes.first());
         let row = row.ok_or_else(|| CliError::Failed("the cluster has no nodes".into()))?;
-        Ok(format!("http://{}/", row.http))
+        Ok(format!("http://{}/", row.http_address))
     }
 
     /// Stops the cluster if this session started it, and waits for it to exit.

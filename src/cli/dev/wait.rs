@@ -79,7 +79,7 @@ impl WaitCondition {
                 if passed.contains(&(row.node, subject)) {
                     continue;
                 }
-                let host = Host::from_address(row.http.clone());
+                let host = Host::from_address(row.http_address.clone());
                 let check = Box::pin(self.check(&client, &host, subject));
                 match with_timeout(CHECK_TIMEOUT, &host, check).await {
                     Ok(()) => {

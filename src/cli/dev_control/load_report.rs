@@ -11,16 +11,18 @@ use serde::{Deserialize, Serialize};
 pub(crate) struct LoadReport {
     pub(in crate::cli) running: bool,
     pub(in crate::cli) seconds: u64,
-    /// The second at which each series in [`PerSecond`] starts.
+    /// The second at which each series in [`OutcomesPerSecond`] starts.
     pub(in crate::cli) first_second: u64,
-    pub(in crate::cli) marks: Vec<FaultMark>,
+    #[serde(rename = "marks")]
+    pub(in crate::cli) fault_marks: Vec<FaultMark>,
     /// The time between a client's increments.
     #[serde(default)]
     pub(in crate::cli) interval_ms: u64,
     #[serde(default)]
     pub(in crate::cli) timeout_ms: u64,
     /// One report per strategy. Empty until the workload has chosen its keys and request rate.
-    pub(in crate::cli) ways: Vec<CounterReport>,
+    #[serde(rename = "ways")]
+    pub(in crate::cli) strategies: Vec<CounterReport>,
 }
 
 /// The moment a fault was injected or healed, labeled with the corresponding command.
@@ -63,7 +65,8 @@ impl IncrementStrategy {
 /// The statistics for one counter, or the totals for all counters that use one strategy.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(in crate::cli) struct CounterReport {
-    pub(in crate::cli) way: IncrementStrategy,
+    #[serde(rename = "way")]
+    pub(in crate::cli) strategy: IncrementStrategy,
     /// The first entry of `keys`. It is the only entry if every node stores all the data.
     pub(in crate::cli) key: String,
     #[serde(default)]
@@ -71,54 +74,63 @@ pub(in crate::cli) struct CounterReport {
     /// The counter's value in the newest version that a client has read or written.
     pub(in crate::cli) counter: u64,
     /// The number of increments whose write succeeded.
-    pub(in crate::cli) acknowledged: u64,
-    /// The number of writes whose condition failed. They are not included in `refused`.
+    #[serde(rename = "acknowledged")]
+    pub(in crate::cli) acknowledged_increments: u64,
+    /// The number of writes whose condition failed. They are not included in `failed_requests`.
     pub(in crate::cli) conflicts: u64,
     /// The number of reads and writes that returned an error.
-    pub(in crate::cli) refused: u64,
-    /// `refused` broken down by node. Nodes without errors are omitted.
-    pub(in crate::cli) refused_at: Vec<(u16, u64)>,
+    #[serde(rename = "refused")]
+    pub(in crate::cli) failed_requests: u64,
+    /// `failed_requests` broken down by node. Nodes without errors are omitted.
+    #[serde(rename = "refused_at")]
+    pub(in crate::cli) failures_by_node: Vec<(u16, u64)>,
     /// The number of failed writes that may have been applied anyway.
-    pub(in crate::cli) unknown: u64,
+    #[serde(rename = "unknown")]
+    pub(in crate::cli) unknown_outcomes: u64,
     /// The number of stale reads, which missed a write that was acknowledged before they began.
-    pub(in crate::cli) old: u64,
+    #[serde(rename = "old")]
+    pub(in crate::cli) stale_reads: u64,
     /// The number of acknowledged increments that are missing from `counter`.
-    pub(in crate::cli) lost: u64,
+    #[serde(rename = "lost")]
+    pub(in crate::cli) lost_increments: u64,
     /// The mean latency of recent increments that completed without an error.
     pub(in crate::cli) latency_ms: Option<f64>,
-    pub(in crate::cli) last_refused: Vec<CounterOperation>,
+    #[serde(rename = "last_refused")]
+    pub(in crate::cli) last_failure: Vec<CounterOperation>,
     /// The most recent stale read, preceded by the write that it missed.
-    pub(in crate::cli) last_old: Vec<CounterOperation>,
+    #[serde(rename = "last_old")]
+    pub(in crate::cli) last_stale_read: Vec<CounterOperation>,
     /// The reads and writes of the most recent lost increment and of the one that overwrote it.
-    pub(in crate::cli) last_lost: Vec<CounterOperation>,
-    pub(in crate::cli) per_second: PerSecond,
+    #[serde(rename = "last_lost")]
+    pub(in crate::cli) last_lost_update: Vec<CounterOperation>,
+    pub(in crate::cli) per_second: OutcomesPerSecond,
 }
 
 impl CounterReport {
     /// Adds another counter's statistics, keeping the most recent example of each anomaly.
     pub(in crate::cli) fn merge(self, other: Self) -> Self {
-        let mut refused_at = BTreeMap::from_iter(self.refused_at);
-        for (node, count) in other.refused_at {
+        let mut refused_at = BTreeMap::from_iter(self.failures_by_node);
+        for (node, count) in other.failures_by_node {
             *refused_at.entry(node).or_default() += count;
         }
 
         Self {
-            way: self.way,
+            strategy: self.strategy,
             key: self.key,
             keys: [self.keys, other.keys].concat(),
             counter: self.counter + other.counter,
-            acknowledged: self.acknowledged + other.acknowledged,
+            acknowledged_increments: self.acknowledged_increments + other.acknowledged_increments,
             conflicts: self.conflicts + other.conflicts,
-            refused: self.refused + other.refused,
-            unknown: self.unknown + other.unknown,
-            old: self.old + other.old,
-            lost: self.lost + other.lost,
+            failed_requests: self.failed_requests + other.failed_requests,
+            unknown_outcomes: self.unknown_outcomes + other.unknown_outcomes,
+            stale_reads: self.stale_reads + other.stale_reads,
+            lost_increments: self.lost_increments + other.lost_increments,
             // Latency is measured per strategy rather than per counter.
             latency_ms: None,
-            refused_at: refused_at.into_iter().collect(),
-            last_refused: more_recent(self.last_refused, other.last_refused),
-            last_old: more_recent(self.last_old, other.last_old),
-            last_lost: more_recent(self.last_lost, other.last_lost),
+            failures_by_node: refused_at.into_iter().collect(),
+            last_failure: more_recent(self.last_failure, other.last_failure),
+            last_stale_read: more_recent(self.last_stale_read, other.last_stale_read),
+            last_lost_update: more_recent(self.last_lost_update, other.last_lost_update),
             per_second: self.per_second.merge(&other.per_second),
         }
     }
@@ -132,20 +144,23 @@ fn more_recent(a: Vec<CounterOperation>, b: Vec<CounterOperation>) -> Vec<Counte
 
 /// Time series of recent outcomes, with one entry for each completed second.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(in crate::cli) struct PerSecond {
+pub(in crate::cli) struct OutcomesPerSecond {
     /// Increments whose read and write both completed without an error.
-    pub(in crate::cli) answered: Vec<u32>,
-    pub(in crate::cli) refused: Vec<u32>,
-    pub(in crate::cli) old: Vec<u32>,
+    #[serde(rename = "answered")]
+    pub(in crate::cli) completed_increments: Vec<u32>,
+    #[serde(rename = "refused")]
+    pub(in crate::cli) failed_requests: Vec<u32>,
+    #[serde(rename = "old")]
+    pub(in crate::cli) stale_reads: Vec<u32>,
 }
 
-impl PerSecond {
+impl OutcomesPerSecond {
     fn merge(&self, other: &Self) -> Self {
         let sums = |a: &[u32], b: &[u32]| a.iter().zip(b).map(|(a, b)| a + b).collect();
         Self {
-            answered: sums(&self.answered, &other.answered),
-            refused: sums(&self.refused, &other.refused),
-            old: sums(&self.old, &other.old),
+            completed_increments: sums(&self.completed_increments, &other.completed_increments),
+            failed_requests: sums(&self.failed_requests, &other.failed_requests),
+            stale_reads: sums(&self.stale_reads, &other.stale_reads),
         }
     }
 }

@@ -60,12 +60,12 @@ pub(in crate::cli) enum ControlReply {
 #[derive(Debug)]
 struct Socket {
     path: PathBuf,
-    link: Option<PathBuf>,
+    symlink: Option<PathBuf>,
 }
 
 impl Drop for Socket {
     fn drop(&mut self) {
-        if let Some(link) = &self.link {
+        if let Some(link) = &self.symlink {
             // A leftover symlink is harmless.
             let _ = std::fs::remove_file(link);
         }
@@ -76,7 +76,7 @@ impl Socket {
     fn in_dir(dir: &Path) -> io::Result<Self> {
         let path = dir.join(SOCKET_FILE);
         if path.as_os_str().len() <= PATH_BYTES_MAX {
-            return Ok(Self { path, link: None });
+            return Ok(Self { path, symlink: None });
         }
 
         // Use /tmp rather than TMPDIR, which may be what made the path too long.
@@ -84,7 +84,7 @@ impl Socket {
         std::os::unix::fs::symlink(std::path::absolute(dir)?, &link).map_err(|e| {
             io::Error::other(format!("the path is too long, and linking it from /tmp failed: {e}"))
         })?;
-        Ok(Self { path: link.join(SOCKET_FILE), link: Some(link) })
+        Ok(Self { path: link.join(SOCKET_FILE), symlink: Some(link) })
     }
 
     async fn is_listening(&self) -> bool {
@@ -135,7 +135,7 @@ impl ControlListener {
 
     /// Returns the next valid request and the connection to reply on. Invalid requests are answered
     /// with an error and skipped.
-    pub(in crate::cli) async fn next(&self) -> io::Result<(ControlRequest, UnixStream)> {
+    pub(in crate::cli) async fn next_request(&self) -> io::Result<(ControlRequest, UnixStream)> {
         loop {
             let (mut stream, _) = self.listener.accept().await?;
             let reason = match timeout(IO_TIMEOUT, read_line(&mut stream, REQUEST_BYTES_MAX)).await
@@ -211,15 +211,15 @@ pub(in crate::cli) async fn send_request<T: DeserializeOwned>(
 
 /// Returns a fresh path for a cluster directory that [`find_cluster_dir`] can discover.
 pub(in crate::cli) fn new_discoverable_dir() -> PathBuf {
-    random_dir(DIR_PREFIX)
+    random_temp_path(DIR_PREFIX)
 }
 
 /// Returns a fresh path for a cluster directory that [`find_cluster_dir`] ignores.
 pub(in crate::cli) fn new_unlisted_dir() -> PathBuf {
-    random_dir(UNLISTED_DIR_PREFIX)
+    random_temp_path(UNLISTED_DIR_PREFIX)
 }
 
-fn random_dir(prefix: &str) -> PathBuf {
+fn random_temp_path(prefix: &str) -> PathBuf {
     std::env::temp_dir().join(format!("{prefix}{:08x}", SystemEntropy::default().u64() as u32))
 }
 
@@ -298,7 +298,7 @@ mod tests {
 
     /// Receives one request and rejects it, echoing the request as the reason.
     async fn serve(control: &ControlListener) -> ControlRequest {
-        let (request, stream) = control.next().await.unwrap();
+        let (request, stream) = control.next_request().await.unwrap();
         send_reply(stream, &ControlReply::Refused(format!("{request:?}"))).await;
         request
     }

@@ -26,9 +26,11 @@ pub(in crate::cli) struct DevState {
     pub(in crate::cli) faults: FaultSet,
     /// The nodes that will drop the response to their next write.
     #[serde(default)]
-    pub(in crate::cli) drops: BTreeSet<u16>,
+    #[serde(rename = "drops")]
+    pub(in crate::cli) pending_response_drops: BTreeSet<u16>,
     /// `None` until the workload is first started.
-    pub(in crate::cli) load: Option<LoadReport>,
+    #[serde(rename = "load")]
+    pub(in crate::cli) load_report: Option<LoadReport>,
     /// `None` until the console runs a lesson step.
     pub(in crate::cli) step: Option<StepProgress>,
     /// `None` until the console asks to prepare the cluster for the lessons.
@@ -56,7 +58,7 @@ impl DevState {
     /// Whether the workload is still choosing its keys and request rate, which takes a few seconds
     /// at most.
     pub(in crate::cli) fn is_planning_load(&self) -> bool {
-        self.load.as_ref().is_some_and(|load| load.ways.is_empty())
+        self.load_report.as_ref().is_some_and(|load| load.strategies.is_empty())
     }
 
     pub(in crate::cli) fn node(&self, node: u16) -> Result<&DevNodeRow, CliError> {
@@ -81,12 +83,16 @@ pub(in crate::cli) struct DevNodeRow {
     pub(in crate::cli) pid: Option<u32>,
     /// A constant such as [`RUNNING`], or a description of how the process died.
     pub(in crate::cli) state: String,
-    pub(in crate::cli) http: String,
-    pub(in crate::cli) mesh: String,
+    #[serde(rename = "http")]
+    pub(in crate::cli) http_address: String,
+    #[serde(rename = "mesh")]
+    pub(in crate::cli) mesh_address: String,
     pub(in crate::cli) data_dir: PathBuf,
-    pub(in crate::cli) log: PathBuf,
+    #[serde(rename = "log")]
+    pub(in crate::cli) log_path: PathBuf,
     /// Whether the node has left the cluster.
-    pub(in crate::cli) left: bool,
+    #[serde(rename = "left")]
+    pub(in crate::cli) has_left: bool,
 }
 
 /// Returns the path of the marker file that a node creates when it exits after leaving the cluster.

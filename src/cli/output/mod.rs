@@ -70,7 +70,7 @@ impl Output {
     }
 
     /// Points out a likely mistake that did not make the command fail. Suppressed with `-o json`.
-    pub(super) fn hint(self, text: &str) {
+    pub(super) fn print_hint(self, text: &str) {
         if !self.is_json() {
             print_note(text);
         }

@@ -81,10 +81,10 @@ fn closest_term(word: &str) -> Option<&'static str> {
 
 fn render_entry(screen: Screen, entry: &GlossaryEntry) -> String {
     let mut lines = vec![screen.bold(&entry.word), screen.render_item("  ", &entry.text)];
-    if !entry.also.is_empty() {
-        lines.push(screen.render_item("  Also:    ", &entry.also.join(", ")));
+    if !entry.related_terms.is_empty() {
+        lines.push(screen.render_item("  Also:    ", &entry.related_terms.join(", ")));
     }
-    lines.extend(entry.dynamo.iter().map(|names| screen.render_item("  Dynamo:  ", names)));
+    lines.extend(entry.dynamo_terms.iter().map(|names| screen.render_item("  Dynamo:  ", names)));
     if !entry.lessons.is_empty() {
         let commands: Vec<_> = entry.lessons.iter().map(|n| format!("`a3 learn {n}`")).collect();
         lines.push(screen.render_item("  See it:  ", &commands.join(", ")));

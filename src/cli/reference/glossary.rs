@@ -14,9 +14,11 @@ pub(in crate::cli) struct GlossaryEntry {
     pub(in crate::cli) word: String,
     pub(in crate::cli) text: String,
     /// Other words that this entry explains.
-    pub(in crate::cli) also: Vec<String>,
+    #[serde(rename = "also")]
+    pub(in crate::cli) related_terms: Vec<String>,
     /// The corresponding terms in the Dynamo paper, separated by commas.
-    pub(in crate::cli) dynamo: Option<String>,
+    #[serde(rename = "dynamo")]
+    pub(in crate::cli) dynamo_terms: Option<String>,
     /// The numbers of the lessons that demonstrate the concept.
     pub(in crate::cli) lessons: Vec<usize>,
 }
@@ -24,8 +26,8 @@ pub(in crate::cli) struct GlossaryEntry {
 impl GlossaryEntry {
     /// Returns every name under which this entry can be looked up.
     pub(in crate::cli) fn names(&self) -> impl Iterator<Item = &str> {
-        let own = std::iter::once(&self.word).chain(&self.also).map(String::as_str);
-        own.chain(self.dynamo.iter().flat_map(|names| names.split(", ")))
+        let own = std::iter::once(&self.word).chain(&self.related_terms).map(String::as_str);
+        own.chain(self.dynamo_terms.iter().flat_map(|names| names.split(", ")))
     }
 }
 
@@ -44,9 +46,9 @@ fn parse_entry(section: &str) -> GlossaryEntry {
     let mut text = Vec::new();
     for line in lines {
         if let Some(names) = line.strip_prefix("- Also: ") {
-            entry.also.extend(names.split(", ").map(str::to_owned));
+            entry.related_terms.extend(names.split(", ").map(str::to_owned));
         } else if let Some(names) = line.strip_prefix("- Dynamo: ") {
-            entry.dynamo = Some(names.to_owned());
+            entry.dynamo_terms = Some(names.to_owned());
         } else if let Some(numbers) = line.strip_prefix("- Lesson: ") {
             entry.lessons.extend(numbers.split(", ").flat_map(str::parse::<usize>));
         } else {

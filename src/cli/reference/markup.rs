@@ -15,7 +15,7 @@ const COLUMNS_MAX: usize = 88;
 pub(in crate::cli) enum Markup {
     Plain,
     Code,
-    Word,
+    GlossaryTerm,
 }
 
 /// Splits text into spans of plain text, code and glossary terms, without their delimiters.
@@ -27,7 +27,7 @@ pub(in crate::cli) fn parse_spans(text: &str) -> Vec<(Markup, &str)> {
     while let Some(offset) = text[position..].find(['`', '*']) {
         let start = position + offset;
         let (delimiter, rest) = text[start..].split_at(1);
-        let kind = if delimiter == "`" { Markup::Code } else { Markup::Word };
+        let kind = if delimiter == "`" { Markup::Code } else { Markup::GlossaryTerm };
         let inner = rest.split_once(delimiter).map_or("", |(inner, _)| inner);
         position = start + 1;
 
@@ -160,7 +160,7 @@ impl Screen {
 
                 let (styled, delimiter_width) = match kind {
                     Markup::Plain => (piece.to_owned(), 0),
-                    Markup::Word => (self.bold(piece), 0),
+                    Markup::GlossaryTerm => (self.bold(piece), 0),
                     Markup::Code if self.is_styled => (self.code(piece), 0),
                     Markup::Code => (format!("`{piece}`"), 2),
                 };
@@ -177,13 +177,16 @@ impl Screen {
 
 #[cfg(test)]
 mod tests {
-    use super::Markup::{Code, Plain, Word};
+    use super::Markup::{Code, GlossaryTerm, Plain};
     use super::*;
 
     #[test]
     fn unmatched_delimiters_are_plain_text() {
         let found = parse_spans("A *hint*: `a * b`.");
-        assert_eq!(found[..4], [(Plain, "A "), (Word, "hint"), (Plain, ": "), (Code, "a * b")]);
+        assert_eq!(
+            found[..4],
+            [(Plain, "A "), (GlossaryTerm, "hint"), (Plain, ": "), (Code, "a * b")]
+        );
 
         for plain in ["2 * 3 * 4", "a ` b", "**", "é*"] {
             assert_eq!(parse_spans(plain), [(Plain, plain)]);

@@ -30,21 +30,21 @@ use crate::server::{DevHooks, InjectedFaults};
 pub(super) struct ParentPipe {
     lines: BufReader<pipe::Receiver>,
     /// `None` unless the parent is `a3 dev`.
-    dev: Option<Arc<DevParent>>,
+    dev_parent: Option<Arc<DevParent>>,
 }
 
 impl ParentPipe {
     /// Opens the pipe on stdin. If the parent is `a3 dev`, `dev_dir` is its cluster directory.
     pub(super) fn open(dev_dir: Option<PathBuf>, me: NodeNum) -> io::Result<Self> {
         let stdin = pipe::Receiver::from_owned_fd(io::stdin().as_fd().try_clone_to_owned()?)?;
-        let dev = dev_dir.map(|dir| Arc::new(DevParent::new(dir, me)));
-        Ok(Self { lines: BufReader::new(stdin), dev })
+        let dev_parent = dev_dir.map(|dir| Arc::new(DevParent::new(dir, me)));
+        Ok(Self { lines: BufReader::new(stdin), dev_parent })
     }
 
     /// Returns the hooks through which `a3 dev` controls the node. This first waits for `a3 dev` to
     /// send the cluster state, so that an injected partition applies from the node's first message.
     pub(super) async fn dev_hooks(&mut self) -> io::Result<Option<DevHooks>> {
-        let Some(dev) = self.dev.clone() else { return Ok(None) };
+        let Some(dev) = self.dev_parent.clone() else { return Ok(None) };
 
         let has_state = || dev.state.lock().is_some();
         while !has_state() && self.read_line().await? {}
@@ -67,7 +67,7 @@ impl ParentPipe {
         let mut line = Vec::new();
         (&mut self.lines).take(REPLY_BYTES_MAX).read_until(b'\n', &mut line).await?;
 
-        if let Some(dev) = &self.dev {
+        if let Some(dev) = &self.dev_parent {
             // Ignore parse errors: after re-executing itself, a node may start reading mid-line.
             let _ = dev.apply_state(&line);
         }
@@ -110,12 +110,13 @@ impl DevParent {
     fn apply_state(&self, line: &[u8]) -> serde_json::Result<()> {
         let text: Box<RawValue> = serde_json::from_slice(line)?;
         let state: DevState = serde_json::from_str(text.get())?;
-        let addresses = state.nodes.into_iter().map(|row| (row.mesh, NodeNum(row.node)));
+        let addresses = state.nodes.into_iter().map(|row| (row.mesh_address, NodeNum(row.node)));
 
         // Apply the faults before publishing the state, because readers of the state assume that
         // the faults it lists are already in effect.
         self.faults.set(&state.faults, addresses.collect());
-        self.has_pending_drop.store(state.drops.contains(&self.me.0), Ordering::Relaxed);
+        self.has_pending_drop
+            .store(state.pending_response_drops.contains(&self.me.0), Ordering::Relaxed);
         *self.state.lock() = Some(text.into());
         Ok(())
     }

@@ -116,8 +116,10 @@ fn parse_repair_request(body: &[u8]) -> Result<RepairRequest, Problem> {
 
     let mut fields = JsonFields::from_body(body)?;
     let expected = "a list of numbers from 0 to 15; an empty list means all chunks";
-    let chunks = fields.take("chunks", Some(Vec::new()), expected, |value| parse_chunks(&value));
-    let dry_run = fields.take("dry_run", Some(false), "true or false", |value| value.as_bool());
+    let chunks =
+        fields.take_field("chunks", Some(Vec::new()), expected, |value| parse_chunks(&value));
+    let dry_run =
+        fields.take_field("dry_run", Some(false), "true or false", |value| value.as_bool());
     fields.finish(dry_run.zip(chunks).map(|(dry_run, chunks)| RepairRequest { dry_run, chunks }))
 }
 
@@ -137,7 +139,7 @@ fn parse_chunks(value: &Value) -> Option<Vec<u8>> {
 fn refusal_problem(reason: RepairRefused) -> Problem {
     let code = match reason {
         RepairRefused::NoCluster => Code::NotReady,
-        RepairRefused::TooMany => Code::Overloaded,
+        RepairRefused::TooManyRunning => Code::Overloaded,
     };
     Problem::new(code, reason.to_string())
 }

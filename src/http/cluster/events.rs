@@ -124,25 +124,25 @@ struct LiveSnapshot {
 
 struct LiveStream {
     node: Arc<Node>,
-    dev: Option<Arc<dyn DevPanel>>,
+    dev_panel: Option<Arc<dyn DevPanel>>,
     ticks: Interval,
     /// The number of the last event that was sent.
-    last_event: u64,
+    last_event_number: u64,
     _permit: Share,
 }
 
 fn live_events(
     api: &ApiState,
-    last_event: u64,
+    last_event_number: u64,
     permit: Share,
 ) -> impl Stream<Item = Result<Event, axum::Error>> + use<> {
     let mut ticks = interval(SNAPSHOT_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let live = LiveStream {
         node: Arc::clone(&api.node),
-        dev: api.dev.clone(),
+        dev_panel: api.dev_panel.clone(),
         ticks,
-        last_event,
+        last_event_number,
         _permit: permit,
     };
 
@@ -165,13 +165,13 @@ impl LiveStream {
         self.node.refresh_members();
 
         let run_id = run_id(&self.node.identity());
-        let dev = self.dev.as_ref().map(|panel| panel.state());
+        let dev = self.dev_panel.as_ref().map(|panel| panel.state());
         let snapshot = LiveSnapshot { snapshot: SnapshotBody::from_node(&self.node).await, dev };
         let cluster = Event::default().event("cluster").retry(RECONNECT_DELAY).json_data(snapshot);
 
         let mut events = vec![cluster];
-        for event in self.node.events(self.last_event) {
-            self.last_event = event.number;
+        for event in self.node.events(self.last_event_number) {
+            self.last_event_number = event.number;
             let message = Event::default().event("event").id(format!("{run_id}.{}", event.number));
             events.push(message.json_data(EventBody::from(event)));
         }

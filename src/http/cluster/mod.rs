@@ -136,7 +136,7 @@ async fn placement(State(api): Api, request: Parts) -> Result<Json<PlacementBody
 /// triggering read repair.
 async fn read_copies(api: &ApiState, key: Key) -> Vec<CopyBody> {
     let deadline = Instant::now() + api.request_timeout;
-    let get = Get { key, level: Level::One, deadline, purpose: ReadPurpose::Copies };
+    let get = Get { key, level: Level::One, deadline, purpose: ReadPurpose::CompareCopies };
     let Ok(read) = api.node.get(get).await else { return Vec::new() };
 
     let home_copies = read.copies.iter().filter(|(node, _)| read.replicas.contains(node));

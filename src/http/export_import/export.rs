@@ -29,7 +29,7 @@ use crate::rest::records::{ErrorLine, ExportEndBody, ExportEndLine, ExportLineBo
 
 /// A failed page is retried for about as long as it takes a member to restart.
 const PAGE_TIMEOUTS: PageTimeouts =
-    PageTimeouts { page: Duration::from_secs(10), retry: Duration::from_secs(10) };
+    PageTimeouts { per_page: Duration::from_secs(10), retry_window: Duration::from_secs(10) };
 
 /// With `?part`, the export finishes the current page and stops once it has sent this many keys or
 /// `BYTES_PER_PART` bytes.
@@ -92,9 +92,9 @@ pub(super) async fn export(
         TransferFormat::Ndjson => (NDJSON, &b""[..]),
         TransferFormat::Csv => ("text/csv; charset=utf-8; header=present", HEADER),
     };
-    let end = ExportEndBody { strict: true, ..ExportEndBody::default() };
+    let summary = ExportEndBody { strict: true, ..ExportEndBody::default() };
     let writer =
-        RecordWriter { format, header, end, is_part, bytes: 0, missing_slots: SlotSet::NONE };
+        RecordWriter { format, header, summary, is_part, bytes: 0, missing_slots: SlotSet::NONE };
     stream_pages(&api, &client, request, PAGE_TIMEOUTS, content_type, writer).await
 }
 
@@ -137,7 +137,7 @@ struct RecordWriter {
     format: TransferFormat,
     /// The CSV header row. Empty once it has been written.
     header: &'static [u8],
-    end: ExportEndBody,
+    summary: ExportEndBody,
     is_part: bool,
     bytes: usize,
     missing_slots: SlotSet,
@@ -146,9 +146,9 @@ struct RecordWriter {
 impl RecordWriter {
     fn write_record(&mut self, item: &ListedKey, lines: &mut Vec<u8>) -> Result<(), Problem> {
         if item.outline.is_some() {
-            self.end.keys += 1;
+            self.summary.keys += 1;
         } else {
-            self.end.damaged += 1;
+            self.summary.damaged += 1;
         }
 
         match self.format {
@@ -169,9 +169,9 @@ impl PageWriter for RecordWriter {
     fn write_page(&mut self, page: &KeyPage, lines: &mut Vec<u8>) -> Result<(), Problem> {
         lines.extend_from_slice(std::mem::take(&mut self.header));
         if !page.strict {
-            self.end.covered = Some(self.end.is_covered() && page.covered);
+            self.summary.covered = Some(self.summary.is_covered() && page.covered);
         }
-        self.end.strict &= page.strict;
+        self.summary.strict &= page.strict;
 
         for item in &page.items {
             self.write_record(item, lines)?;
@@ -179,21 +179,21 @@ impl PageWriter for RecordWriter {
 
         self.bytes += lines.len();
         self.missing_slots = self.missing_slots.iter().chain(page.missing.iter()).collect();
-        if self.is_part && (self.end.keys >= KEYS_PER_PART || self.bytes >= BYTES_PER_PART) {
-            self.end.next = page.next.as_deref().map(encode_cursor);
+        if self.is_part && (self.summary.keys >= KEYS_PER_PART || self.bytes >= BYTES_PER_PART) {
+            self.summary.next = page.next.as_deref().map(encode_cursor);
         }
         Ok(())
     }
 
     fn is_full(&self) -> bool {
-        self.end.next.is_some()
+        self.summary.next.is_some()
     }
 
     fn write_end(&self, lines: &mut Vec<u8>) {
         if self.format == TransferFormat::Ndjson {
             let end = ExportEndBody {
                 unreachable_slots: slot_names(self.missing_slots),
-                ..self.end.clone()
+                ..self.summary.clone()
             };
             write_line(&ExportEndLine { end }, lines);
         }

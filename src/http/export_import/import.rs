@@ -140,16 +140,16 @@ pub(super) async fn import(State(api): Api, request: Request) -> Result<Json<Imp
     let dry_run = params.dry_run.unwrap_or_default();
     let tally = Mutex::new(ImportTally::new(dry_run));
     let restamp = params.restamp == Some(true) || params.if_absent == Some(true);
-    let holder = TokenHolder::from_extensions(&parts.extensions);
-    let is_admin = holder.as_ref().is_none_or(|TokenHolder(token)| token.grants.admin);
+    let token_holder = TokenHolder::from_extensions(&parts.extensions);
+    let is_admin = token_holder.as_ref().is_none_or(|TokenHolder(token)| token.grants.admin);
     let mut source = ImportSource {
         body,
         records: BodyRecords::new(format, LINE_BYTES_MAX).with_key_columns(params.key_column),
-        restamp,
+        assigns_new_versions: restamp,
         prefix: params.prefix.unwrap_or_default(),
         api: &api,
         client,
-        holder,
+        token_holder,
         is_admin,
         tally: &tally,
         at_eof: false,
@@ -171,7 +171,7 @@ pub(super) async fn import(State(api): Api, request: Request) -> Result<Json<Imp
             tally.lock().record_write_result(line.number, &line.key, line_result)
         };
         let lines = stream::unfold(source, async |mut source| {
-            Some((source.next().await.transpose()?, source))
+            Some((source.next_line().await.transpose()?, source))
         });
         Box::pin(api.node.import(Box::pin(lines), options, on_result)).await
     };
@@ -240,12 +240,12 @@ struct ImportSource<'a> {
     body: Body,
     records: BodyRecords,
     /// Whether the lines are written as new versions.
-    restamp: bool,
+    assigns_new_versions: bool,
     prefix: Bytes,
     api: &'a ApiState,
     client: Requester,
     /// `None` if the cluster does not require tokens.
-    holder: Option<TokenHolder>,
+    token_holder: Option<TokenHolder>,
     /// Whether the client is an administrator. Always true if the cluster does not require tokens.
     is_admin: bool,
     tally: &'a Mutex<ImportTally>,
@@ -262,9 +262,9 @@ impl ImportSource<'_> {
     ///
     /// # Errors
     /// Fails if the rest of the body cannot be read.
-    async fn next(&mut self) -> Result<Option<ImportLine>, Problem> {
+    async fn next_line(&mut self) -> Result<Option<ImportLine>, Problem> {
         loop {
-            while let Some((number, fields)) = self.records.next(self.at_eof) {
+            while let Some((number, fields)) = self.records.next_record(self.at_eof) {
                 if let Some(line) = self.parse_line(number, fields) {
                     return Ok(Some(line));
                 }
@@ -285,7 +285,7 @@ impl ImportSource<'_> {
     /// # Errors
     /// Fails if the rest of the body cannot be read.
     async fn preview(&mut self, options: Options) -> Result<(), ImportError<Problem>> {
-        while let Some(line) = self.next().await.map_err(ImportError::Source)? {
+        while let Some(line) = self.next_line().await.map_err(ImportError::Source)? {
             match self.api.node.needs_admin(&line, options).map(LineResult::Refused) {
                 Some(refusal) => {
                     self.tally.lock().record_write_result(line.number, &line.key, refusal)
@@ -298,8 +298,9 @@ impl ImportSource<'_> {
 
     /// Updates the tally for one line, and returns the line if there is something to write.
     fn parse_line(&self, number: u64, fields: Result<LineFields, LineError>) -> Option<ImportLine> {
-        let parsed = fields
-            .and_then(|fields| fields.parse(&self.prefix, self.restamp, &self.api.body_budget));
+        let parsed = fields.and_then(|fields| {
+            fields.parse(&self.prefix, self.assigns_new_versions, &self.api.body_budget)
+        });
 
         match parsed.and_then(|line| self.authorize(line)) {
             Ok(ParsedLine::Entry { key, entry }) => {
@@ -308,8 +309,8 @@ impl ImportSource<'_> {
                 self.tally.lock().record_valid_line(expects_end_line);
                 return Some(ImportLine { number, key, entry });
             }
-            Ok(ParsedLine::End) => self.tally.lock().mark_end_line(),
-            Ok(ParsedLine::Error) => {
+            Ok(ParsedLine::ExportEnd) => self.tally.lock().mark_end_line(),
+            Ok(ParsedLine::ExportError) => {
                 self.tally.lock().mark_incomplete("the file was produced by a failed export")
             }
             Err(error) => self.tally.lock().record_rejection(number, error),
@@ -326,7 +327,7 @@ impl ImportSource<'_> {
     }
 
     fn check_access(&self, key: &Key, entry: &ImportEntry) -> Result<(), Problem> {
-        let Some(holder) = &self.holder else { return Ok(()) };
+        let Some(holder) = &self.token_holder else { return Ok(()) };
         holder.check_key_access(key, true)?;
 
         // Only an administrator may restore a value that exceeds the current size limit.
@@ -342,10 +343,10 @@ impl ImportSource<'_> {
     async fn read_chunk(&mut self) -> Result<(), Problem> {
         let chunk = tokio::select! {
             biased;
-            problem = wait_for_token_expiry(&self.api.node, self.holder.as_ref()) => {
+            problem = wait_for_token_expiry(&self.api.node, self.token_holder.as_ref()) => {
                 return Err(problem);
             }
-            chunk = self.api.body_budget.next(&mut self.body) => chunk?,
+            chunk = self.api.body_budget.next_streamed_chunk(&mut self.body) => chunk?,
             () = wait_for_stop(&self.api.node) => {
                 return Err(Problem::new(Code::NotReady, "the node is stopping"));
             }

@@ -21,7 +21,7 @@ pub(super) struct JsonValues {
     too_long: bool,
     /// The line on which the current record starts.
     first_line: u64,
-    line: u64,
+    line_number: u64,
     scanner: JsonScanner,
     wrapper: EtcdWrapper,
     key_columns: Option<KeyColumns>,
@@ -41,7 +41,7 @@ struct EtcdWrapper {
 impl EtcdWrapper {
     const MORE_FLAG: &[u8] = b"\"more\":true";
 
-    fn next(&mut self, byte: u8) {
+    fn scan_byte(&mut self, byte: u8) {
         match byte {
             b' ' | b'\t' | b'\r' | b'\n' => return,
             b'{' => {
@@ -70,7 +70,7 @@ struct JsonScanner {
     in_record: bool,
     in_string: bool,
     /// Whether the previous byte started an escape sequence in a string.
-    escaped: bool,
+    in_escape: bool,
     /// The number of open brackets within the record.
     depth: usize,
 }
@@ -86,7 +86,7 @@ enum ByteRole {
 }
 
 impl JsonScanner {
-    fn next(&mut self, byte: u8, has_wrapper: bool) -> ByteRole {
+    fn scan_byte(&mut self, byte: u8, has_wrapper: bool) -> ByteRole {
         if self.in_string {
             return self.scan_string_byte(byte);
         }
@@ -115,9 +115,9 @@ impl JsonScanner {
     }
 
     fn scan_string_byte(&mut self, byte: u8) -> ByteRole {
-        let escaped = std::mem::take(&mut self.escaped);
+        let escaped = std::mem::take(&mut self.in_escape);
         match byte {
-            b'\\' => self.escaped = !escaped,
+            b'\\' => self.in_escape = !escaped,
             // JSON strings cannot span lines. End the string here, so that a missing quote
             // invalidates only one record.
             b'\n' => self.in_string = false,
@@ -143,7 +143,7 @@ impl JsonValues {
             record: Vec::new(),
             too_long: false,
             first_line: 1,
-            line: 1,
+            line_number: 1,
             scanner: JsonScanner::default(),
             wrapper: EtcdWrapper::default(),
             key_columns: None,
@@ -175,18 +175,18 @@ impl JsonValues {
     }
 
     /// Returns the next record. At the end of the body, a partial record is an error.
-    pub(super) fn next(&mut self, at_eof: bool) -> Option<NumberedLine> {
+    pub(super) fn next_record(&mut self, at_eof: bool) -> Option<NumberedLine> {
         let input = std::mem::take(&mut self.input);
         let mut record_start = 0;
         for (offset, byte) in input.iter().enumerate() {
             if !self.scanner.in_record {
                 record_start = offset;
-                self.first_line = self.line;
+                self.first_line = self.line_number;
             }
 
-            let role = self.scanner.next(*byte, self.has_wrapper);
+            let role = self.scanner.scan_byte(*byte, self.has_wrapper);
             if self.has_wrapper && role == ByteRole::BetweenRecords {
-                self.wrapper.next(*byte);
+                self.wrapper.scan_byte(*byte);
             }
 
             // A delimiter after a record stays in the input, and is scanned again on the next call.
@@ -194,7 +194,7 @@ impl JsonValues {
                 ByteRole::AfterRecord => offset,
                 _ => offset + 1,
             };
-            self.line += u64::from(*byte == b'\n' && role != ByteRole::AfterRecord);
+            self.line_number += u64::from(*byte == b'\n' && role != ByteRole::AfterRecord);
             if matches!(role, ByteRole::EndOfRecord | ByteRole::AfterRecord) {
                 self.append_to_record(&input[record_start..end]);
                 self.input = input.slice(end..);
@@ -249,7 +249,7 @@ mod tests {
         let mut values = JsonValues::new(has_wrapper, Bytes::new(), 100);
         let mut parsed = Vec::new();
         let mut take = |values: &mut JsonValues, at_eof| {
-            while let Some((number, record)) = values.next(at_eof) {
+            while let Some((number, record)) = values.next_record(at_eof) {
                 let key = record.map(|fields| fields.key.or(fields.key_base64));
                 parsed.push((number, key.map_err(|error| error.code)));
             }

@@ -77,9 +77,9 @@ pub(super) enum ParsedLine {
         entry: ImportEntry,
     },
     /// The last line of a complete export.
-    End,
+    ExportEnd,
     /// The last line of a failed export.
-    Error,
+    ExportError,
 }
 
 /// Why a line was rejected.
@@ -154,8 +154,8 @@ impl LineFields {
     /// Parses the last line of an export, which must contain nothing but `end` or `error`.
     fn parse_last_line(mut self) -> Result<ParsedLine, LineError> {
         match (self.end.take(), self.error.take()) {
-            (Some(_), None) if self == Self::default() => Ok(ParsedLine::End),
-            (None, Some(_)) if self == Self::default() => Ok(ParsedLine::Error),
+            (Some(_), None) if self == Self::default() => Ok(ParsedLine::ExportEnd),
+            (None, Some(_)) if self == Self::default() => Ok(ParsedLine::ExportError),
             _ => Err(LineError::invalid(
                 "end, error: must not be combined with other fields; they belong only in the last \
                  line of an export",

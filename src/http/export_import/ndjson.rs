@@ -46,7 +46,7 @@ impl NdjsonLines {
     }
 
     /// Returns the next nonblank line. The body's last line does not need a trailing newline.
-    pub(super) fn next(&mut self, at_eof: bool) -> Option<NumberedLine> {
+    pub(super) fn next_line(&mut self, at_eof: bool) -> Option<NumberedLine> {
         loop {
             let (line, is_complete) = self.split_line(at_eof)?;
             let was_skipping = std::mem::replace(&mut self.is_skipping, !is_complete);
@@ -108,7 +108,7 @@ mod tests {
         let mut lines = NdjsonLines::new(line_bytes_max);
         let mut parsed = Vec::new();
         let mut take = |lines: &mut NdjsonLines, at_eof| {
-            while let Some((line_number, line)) = lines.next(at_eof) {
+            while let Some((line_number, line)) = lines.next_line(at_eof) {
                 parsed
                     .push((line_number, line.map(|fields| fields.key).map_err(|error| error.code)));
             }

@@ -186,9 +186,9 @@ fn has_json_line(start: &[u8]) -> bool {
 }
 
 /// The parser that splits the body into records.
-enum Splitter {
-    Lines(NdjsonLines),
-    Values(JsonValues),
+enum RecordSplitter {
+    JsonLines(NdjsonLines),
+    JsonValues(JsonValues),
     Csv(Box<CsvRows>),
 }
 
@@ -203,7 +203,7 @@ pub(super) struct BodyRecords {
     /// Detection is retried once the buffer is this long. The threshold doubles each time, so
     /// that a body that arrives in tiny chunks does not take quadratic time.
     detection_threshold: usize,
-    splitter: Option<Splitter>,
+    splitter: Option<RecordSplitter>,
     format_description: String,
     key_columns: Option<KeyColumns>,
     seen_keys: SeenKeys,
@@ -242,9 +242,9 @@ impl BodyRecords {
     pub(super) fn push(&mut self, chunk: Bytes, at_eof: bool) -> Result<(), Problem> {
         let text = self.decoder.decode(chunk, at_eof)?;
         match &mut self.splitter {
-            Some(Splitter::Lines(lines)) => lines.push(&text),
-            Some(Splitter::Values(values)) => values.push(text),
-            Some(Splitter::Csv(rows)) => rows.push(text),
+            Some(RecordSplitter::JsonLines(lines)) => lines.push(&text),
+            Some(RecordSplitter::JsonValues(values)) => values.push(text),
+            Some(RecordSplitter::Csv(rows)) => rows.push(text),
             None => {
                 self.detection_buffer.extend_from_slice(&text);
                 let has_line =
@@ -283,26 +283,28 @@ impl BodyRecords {
             BodyLayout::JsonLines => {
                 let mut lines = NdjsonLines::new(line_bytes_max).with_key_columns(key_columns);
                 lines.push(&start);
-                Splitter::Lines(lines)
+                RecordSplitter::JsonLines(lines)
             }
             BodyLayout::Json | BodyLayout::ConsulJson => {
                 let values = JsonValues::new(false, start, line_bytes_max);
-                Splitter::Values(values.with_key_columns(key_columns))
+                RecordSplitter::JsonValues(values.with_key_columns(key_columns))
             }
-            BodyLayout::EtcdJson => Splitter::Values(JsonValues::new(true, start, line_bytes_max)),
+            BodyLayout::EtcdJson => {
+                RecordSplitter::JsonValues(JsonValues::new(true, start, line_bytes_max))
+            }
             BodyLayout::Csv(layout) => {
-                Splitter::Csv(Box::new(CsvRows::new(layout, start, line_bytes_max)))
+                RecordSplitter::Csv(Box::new(CsvRows::new(layout, start, line_bytes_max)))
             }
         });
         Ok(())
     }
 
     /// Returns the next complete record. At the end of the body, any leftover input counts as one.
-    pub(super) fn next(&mut self, at_eof: bool) -> Option<NumberedLine> {
+    pub(super) fn next_record(&mut self, at_eof: bool) -> Option<NumberedLine> {
         let (number, record) = match self.splitter.as_mut()? {
-            Splitter::Lines(lines) => lines.next(at_eof),
-            Splitter::Values(values) => values.next(at_eof),
-            Splitter::Csv(rows) => rows.next(at_eof),
+            RecordSplitter::JsonLines(lines) => lines.next_line(at_eof),
+            RecordSplitter::JsonValues(values) => values.next_record(at_eof),
+            RecordSplitter::Csv(rows) => rows.next_row(at_eof),
         }?;
 
         Some(match self.key_columns {
@@ -315,21 +317,21 @@ impl BodyRecords {
     pub(super) fn buffered_bytes(&self) -> usize {
         match &self.splitter {
             None => self.detection_buffer.len(),
-            Some(Splitter::Lines(lines)) => lines.buffered_bytes(),
-            Some(Splitter::Values(values)) => values.buffered_bytes(),
-            Some(Splitter::Csv(rows)) => rows.buffered_bytes(),
+            Some(RecordSplitter::JsonLines(lines)) => lines.buffered_bytes(),
+            Some(RecordSplitter::JsonValues(values)) => values.buffered_bytes(),
+            Some(RecordSplitter::Csv(rows)) => rows.buffered_bytes(),
         }
     }
 
     /// Whether exports in this format finish with an `end` line.
     pub(super) fn format_has_end_line(&self) -> bool {
-        matches!(self.splitter, Some(Splitter::Lines(_) | Splitter::Values(_)))
+        matches!(self.splitter, Some(RecordSplitter::JsonLines(_) | RecordSplitter::JsonValues(_)))
     }
 
     /// Returns the reason why the file looks incomplete, if any. Call this at the end of the body.
     pub(super) fn incomplete_reason(&self) -> Option<&'static str> {
         match &self.splitter {
-            Some(Splitter::Values(values)) => values.incomplete_reason(),
+            Some(RecordSplitter::JsonValues(values)) => values.incomplete_reason(),
             _ => None,
         }
     }
@@ -356,7 +358,7 @@ mod tests {
         let chunks = body.chunks(chunk).map(|chunk| (Bytes::copy_from_slice(chunk), false));
         for (chunk, at_eof) in chunks.chain([(Bytes::new(), true)]) {
             records.push(chunk, at_eof).unwrap();
-            while let Some((_, record)) = records.next(at_eof) {
+            while let Some((_, record)) = records.next_record(at_eof) {
                 let key = record.ok().and_then(|fields| fields.key.or(fields.key_base64));
                 keys.push(key.unwrap_or_else(|| "-".into()));
             }
@@ -405,11 +407,11 @@ mod tests {
         for (header, record) in [("", "{\"key\":\"a\"}\n"), ("key,value\n", "a,1\n")] {
             let mut records = BodyRecords::new(None, 1000);
             records.push(Bytes::from(header), false).unwrap();
-            assert!(records.next(false).is_none());
+            assert!(records.next_record(false).is_none());
             let (start, rest) = record.split_at(record.len() - 1);
             for (chunk, found) in [(start, false), (rest, true)] {
                 records.push(Bytes::from(chunk), false).unwrap();
-                assert_eq!(records.next(false).is_some(), found, "{record:?}");
+                assert_eq!(records.next_record(false).is_some(), found, "{record:?}");
             }
         }
     }

@@ -102,7 +102,7 @@ impl ImportTally {
             LineResult::Older(Some(reason)) => {
                 let left_out = self.body.left_out.get_or_insert_default();
                 let keys = match reason {
-                    SkipReason::Changed => &mut left_out.changed,
+                    SkipReason::ValueChanged => &mut left_out.changed,
                     SkipReason::Deleted => &mut left_out.deleted,
                     SkipReason::Purged => &mut left_out.purged,
                 };

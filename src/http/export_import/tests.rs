@@ -34,7 +34,11 @@ fn bodies() -> BodyBudget {
 fn json(line: &str) -> Result<ParsedLine, LineError> {
     let mut lines = NdjsonLines::new(100_000);
     lines.push(&Bytes::copy_from_slice(line.as_bytes()));
-    lines.next(true).unwrap().1.and_then(|fields: LineFields| fields.parse(b"", false, &bodies()))
+    lines
+        .next_line(true)
+        .unwrap()
+        .1
+        .and_then(|fields: LineFields| fields.parse(b"", false, &bodies()))
 }
 
 fn entry(line: &str) -> ImportEntry {
@@ -126,8 +130,8 @@ fn line_without_version_is_a_new_write() {
     );
     assert_eq!(entry(r#"{"key":"k","deleted":true}"#), entry_of(NewContent::Tombstone, None));
 
-    assert_eq!(json(r#"{"end":{"keys":1}}"#), Ok(ParsedLine::End));
-    assert_eq!(json(r#"{"error":{"code":"unavailable"}}"#), Ok(ParsedLine::Error));
+    assert_eq!(json(r#"{"end":{"keys":1}}"#), Ok(ParsedLine::ExportEnd));
+    assert_eq!(json(r#"{"error":{"code":"unavailable"}}"#), Ok(ParsedLine::ExportError));
 }
 
 #[test]
@@ -209,7 +213,9 @@ fn large_values_of_escaped_characters_round_trip() {
         let mut lines = NdjsonLines::new(line_bytes_max(bodies.largest_value_bytes()));
         lines.push(&Bytes::from(line));
         assert_eq!(
-            exact_record(lines.next(true).unwrap().1.unwrap().parse(b"", false, &bodies).unwrap()),
+            exact_record(
+                lines.next_line(true).unwrap().1.unwrap().parse(b"", false, &bodies).unwrap()
+            ),
             (key, record)
         );
     }
@@ -236,7 +242,7 @@ fn imported_row(row: &str) -> Result<ParsedLine, LineError> {
     let body = Bytes::from([HEADER, row.as_bytes()].concat());
     let layout = CsvLayout::detect(&body, true, None).unwrap().unwrap();
     let mut rows = CsvRows::new(layout, body, 100_000);
-    rows.next(true).unwrap().1.and_then(|fields| fields.parse(b"", false, &bodies()))
+    rows.next_row(true).unwrap().1.and_then(|fields| fields.parse(b"", false, &bodies()))
 }
 
 #[test]
@@ -357,12 +363,12 @@ proptest! {
         let mut found = Vec::new();
         for chunk in lines.chunks(chunk) {
             read.push(&Bytes::copy_from_slice(chunk));
-            while let Some((number, fields)) = read.next(false) {
+            while let Some((number, fields)) = read.next_line(false) {
                 prop_assert_eq!(number, found.len() as u64 + 1);
                 found.push(fields.unwrap().parse(b"", false, &bodies).unwrap());
             }
         }
-        prop_assert_eq!(found.pop(), Some(ParsedLine::End));
+        prop_assert_eq!(found.pop(), Some(ParsedLine::ExportEnd));
         prop_assert_eq!(found.into_iter().map(exact_record).collect::<Vec<_>>(), all.clone());
 
         let layout = CsvLayout::detect(HEADER, true, None).unwrap().unwrap();
@@ -370,11 +376,11 @@ proptest! {
         let mut found = Vec::new();
         for chunk in rows[HEADER.len()..].chunks(chunk) {
             read.push(Bytes::copy_from_slice(chunk));
-            while let Some((_, fields)) = read.next(false) {
+            while let Some((_, fields)) = read.next_row(false) {
                 found.push(exact_record(fields.unwrap().parse(b"", false, &bodies).unwrap()));
             }
         }
-        prop_assert!(read.next(true).is_none());
+        prop_assert!(read.next_row(true).is_none());
         prop_assert_eq!(found, all);
     }
 }

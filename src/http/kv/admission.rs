@@ -25,9 +25,9 @@ pub(super) const LARGE_PERMIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]
 pub(in crate::http) struct AdmissionControl {
-    operations: Arc<SharedLimit>,
-    batch_operations: Arc<SharedLimit>,
-    write_bytes: Arc<SharedLimit>,
+    operation_limit: Arc<SharedLimit>,
+    batch_operation_limit: Arc<SharedLimit>,
+    write_bytes_limit: Arc<SharedLimit>,
     request_timeout: Duration,
     value_bytes_max: usize,
     value_limits: PrefixRules<usize>,
@@ -37,7 +37,7 @@ pub(in crate::http) struct AdmissionControl {
 pub(super) struct Permit {
     pub(super) deadline: Instant,
     _operations: Option<Share>,
-    /// For a large write, the bytes reserved from the `write_bytes` limit, and how long they may
+    /// For a large write, the bytes reserved from `write_bytes_limit`, and how long they may
     /// stay reserved.
     byte_reservation: Option<(Share, Duration)>,
 }
@@ -59,9 +59,9 @@ impl Permit {
 impl AdmissionControl {
     pub(in crate::http) fn new(options: &Options) -> Self {
         Self {
-            operations: SharedLimit::new(options.memory.operations),
-            batch_operations: SharedLimit::new(options.memory.operations),
-            write_bytes: SharedLimit::new(options.memory.writing_bytes),
+            operation_limit: SharedLimit::new(options.memory.operations),
+            batch_operation_limit: SharedLimit::new(options.memory.operations),
+            write_bytes_limit: SharedLimit::new(options.memory.writing_bytes),
             request_timeout: options.request_timeout,
             value_bytes_max: options.value_bytes_max,
             value_limits: options.value_limits.clone(),
@@ -101,8 +101,11 @@ impl AdmissionControl {
         }
 
         let mut deadline = Instant::now() + timeout.unwrap_or(LARGE_PERMIT_TIMEOUT);
-        let share =
-            self.write_bytes.take(client, bytes, deadline).await.ok_or_else(no_permit_problem)?;
+        let share = self
+            .write_bytes_limit
+            .reserve(client, bytes, deadline)
+            .await
+            .ok_or_else(no_permit_problem)?;
         let default_timeout = self.extend_for_backlog(self.default_timeout(Some(key)));
         if timeout.is_none() {
             deadline = Instant::now() + default_timeout;
@@ -126,8 +129,8 @@ impl AdmissionControl {
         let mut large_write = None;
         if bytes > SMALL_VALUE_BYTES_MAX {
             let share = self
-                .write_bytes
-                .take(client, bytes, deadline)
+                .write_bytes_limit
+                .reserve(client, bytes, deadline)
                 .await
                 .ok_or_else(no_permit_problem)?;
             large_write = Some((share, self.extend_for_backlog(self.default_timeout(None))));
@@ -137,8 +140,8 @@ impl AdmissionControl {
         // up more memory during the wait for a permit.
         let concurrency = (bytes / OPERATION_BYTES_MIN).clamp(1, CONCURRENT_KEYS);
         let share = self
-            .batch_operations
-            .take(client, concurrency, deadline)
+            .batch_operation_limit
+            .reserve(client, concurrency, deadline)
             .await
             .ok_or_else(no_permit_problem)?;
         if timeout.is_none() {
@@ -150,7 +153,7 @@ impl AdmissionControl {
     /// Extends a write's timeout, because the disks may first have to finish all the large writes
     /// that are in progress.
     fn extend_for_backlog(&self, timeout: Duration) -> Duration {
-        (timeout + transfer_time(self.write_bytes.used())).min(TIMEOUT_MAX.max(timeout))
+        (timeout + transfer_time(self.write_bytes_limit.used())).min(TIMEOUT_MAX.max(timeout))
     }
 
     async fn admit_small(
@@ -160,12 +163,15 @@ impl AdmissionControl {
         default_timeout: Duration,
     ) -> Result<Permit, Problem> {
         let mut deadline = Instant::now() + timeout.unwrap_or(default_timeout);
-        if let Some(share) = self.operations.try_take(client, 1) {
+        if let Some(share) = self.operation_limit.try_take(client, 1) {
             return Ok(Permit { deadline, _operations: Some(share), byte_reservation: None });
         }
 
-        let share =
-            self.operations.take(client, 1, deadline).await.ok_or_else(no_permit_problem)?;
+        let share = self
+            .operation_limit
+            .reserve(client, 1, deadline)
+            .await
+            .ok_or_else(no_permit_problem)?;
         if timeout.is_none() {
             deadline = Instant::now() + default_timeout;
         }

@@ -139,7 +139,7 @@ async fn list(
 
     if is_stream {
         let writer = ListingWriter(ListingEndBody { strict: true, ..ListingEndBody::default() });
-        let timeouts = PageTimeouts { page: timeout, retry: Duration::ZERO };
+        let timeouts = PageTimeouts { per_page: timeout, retry_window: Duration::ZERO };
         return stream_pages(&api, &client, request, timeouts, NDJSON, writer).await;
     }
 

@@ -62,9 +62,9 @@ pub(in crate::http) trait PageWriter: Send + Sync + 'static {
 /// How long a stream waits for its pages.
 pub(in crate::http) struct PageTimeouts {
     /// The timeout for each page. When it expires, the keys found so far are returned.
-    pub(in crate::http) page: Duration,
+    pub(in crate::http) per_page: Duration,
     /// How long a failed page is retried after the response has begun.
-    pub(in crate::http) retry: Duration,
+    pub(in crate::http) retry_window: Duration,
 }
 
 struct RemainingPages<W> {
@@ -96,14 +96,14 @@ pub(in crate::http) async fn stream_pages(
         api: Arc::clone(api),
         client: client.clone(),
         request,
-        timeout: timeouts.page,
+        timeout: timeouts.per_page,
     };
     let first_page = reader.read(LARGE_PERMIT_TIMEOUT).await?;
 
     let request_id = RequestIdCell::default();
     let pages = RemainingPages {
         reader,
-        retry_timeout: timeouts.retry,
+        retry_timeout: timeouts.retry_window,
         writer,
         request_id: request_id.clone(),
         _permit: permit,
@@ -112,10 +112,10 @@ pub(in crate::http) async fn stream_pages(
         let (mut pages, first_page) = state?;
         let mut lines = Vec::new();
         let mut memory = ResponseMemory::default();
-        let has_more = pages.next(first_page, &mut lines, &mut memory).await;
+        let has_more = pages.append_next_page(first_page, &mut lines, &mut memory).await;
 
         let next_state = matches!(has_more, Ok(true)).then_some((pages, None));
-        Some((has_more.map(|_| memory.attach(lines.into())), next_state))
+        Some((has_more.map(|_| memory.attach_to_bytes(lines.into())), next_state))
     });
 
     // Send an empty chunk after each page to avoid a deadlock. The compression layer holds on to a
@@ -140,7 +140,7 @@ pub(in crate::http) fn check_running(node: &Node) -> Result<(), Problem> {
 
 impl<W: PageWriter> RemainingPages<W> {
     /// Appends the next nonempty page to `lines`. Returns whether more pages follow.
-    async fn next(
+    async fn append_next_page(
         &mut self,
         mut first_page: Option<(KeyPage, ResponseMemory)>,
         lines: &mut Vec<u8>,

@@ -22,7 +22,7 @@ use crate::http::request::key::key_from_path;
 use crate::http::request::shares::Requester;
 use crate::http::response::budget::document_bytes;
 use crate::http::response::failure::{FailedOperation, failure_problem};
-use crate::http::server::access::LongPolled;
+use crate::http::server::access::LongPollResponse;
 use crate::http::{ApiState, response};
 
 pub(super) async fn read_value(
@@ -76,7 +76,7 @@ pub(super) async fn read_value(
 
     response = memory.attach_to(response).await;
     if params.wait.is_some() {
-        response.extensions_mut().insert(LongPolled);
+        response.extensions_mut().insert(LongPollResponse);
     }
     Ok(response)
 }
@@ -109,7 +109,7 @@ impl ReadForm {
         match self {
             Self::Value => ReadPurpose::Value,
             Self::Range | Self::HeadersOnly => ReadPurpose::Range,
-            Self::Record => ReadPurpose::Copies,
+            Self::Record => ReadPurpose::CompareCopies,
         }
     }
 

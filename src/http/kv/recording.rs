@@ -49,7 +49,7 @@ impl<'a> RecordedOperation<'a> {
     }
 
     pub(super) fn begin_batch(api: &'a ApiState, operations: &[BatchOperation]) -> Vec<Self> {
-        if api.dev.is_none() {
+        if api.dev_panel.is_none() {
             return Vec::new();
         }
 
@@ -65,7 +65,7 @@ impl<'a> RecordedOperation<'a> {
         key: &Key,
         describe: impl FnOnce() -> ClientRequest<'r>,
     ) -> Self {
-        let recorder = api.dev.as_ref().and_then(|dev| dev.recorder());
+        let recorder = api.dev_panel.as_ref().and_then(|dev| dev.recorder());
         let request = recorder
             .map(|recorder| (recorder, key.clone(), recorder.record_request(key, describe())));
         Self { request, kind: None }

@@ -268,7 +268,7 @@ fn into_stream(watch: WatchStream) -> impl Stream<Item = Result<Bytes, Infallibl
     stream::unfold(Some((watch, Arc::new(Mutex::new(())))), async |state| {
         let (mut watch, send_lock) = state?;
         let permit = Arc::clone(&send_lock).lock_owned().await;
-        let (text, has_more) = watch.next().await?;
+        let (text, has_more) = watch.next_events().await?;
 
         let events = Bytes::from_owner(UnsentEvents { text, _permit: permit });
         Some((Ok(events), has_more.then_some((watch, send_lock))))
@@ -278,7 +278,7 @@ fn into_stream(watch: WatchStream) -> impl Stream<Item = Result<Bytes, Infallibl
 impl WatchStream {
     /// Returns the next encoded events, and whether more will follow. Returns `None` if the stream
     /// should close without sending anything else.
-    async fn next(&mut self) -> Option<(Bytes, bool)> {
+    async fn next_events(&mut self) -> Option<(Bytes, bool)> {
         loop {
             if self.node.is_stopping() {
                 return None;

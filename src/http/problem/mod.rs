@@ -33,18 +33,18 @@ impl From<Check> for CheckBody {
 
 /// Why a request failed. It is boxed to keep `Result`s small.
 #[derive(Clone, Debug, PartialEq)]
-pub(in crate::http) struct Problem(Box<Inner>);
+pub(in crate::http) struct Problem(Box<ProblemDetails>);
 
 #[derive(Clone, Debug, PartialEq)]
-struct Inner {
+struct ProblemDetails {
     code: Code,
     /// The response body, except for the request ID, which is added during rendering.
     body: ProblemBody,
     /// Whether the response already has a body, which is sent instead of the problem document.
     has_custom_body: bool,
     /// The value of `WWW-Authenticate` (RFC 6750, section 3).
-    challenge: Option<&'static str>,
-    offers_basic: bool,
+    auth_challenge: Option<&'static str>,
+    offers_basic_auth: bool,
 }
 
 impl Problem {
@@ -60,12 +60,18 @@ impl Problem {
             ..ProblemBody::default()
         };
 
-        let challenge = match code {
+        let auth_challenge = match code {
             Code::NeedsToken => Some("Bearer"),
             Code::NotAllowed => Some(r#"Bearer error="insufficient_scope""#),
             _ => None,
         };
-        Self(Box::new(Inner { code, body, has_custom_body: false, challenge, offers_basic: false }))
+        Self(Box::new(ProblemDetails {
+            code,
+            body,
+            has_custom_body: false,
+            auth_challenge,
+            offers_basic_auth: false,
+        }))
     }
 
     /// Returns a problem whose detail is the help text of its code.
@@ -76,13 +82,13 @@ impl Problem {
     /// Returns a 401 for a token that was sent but is not valid.
     pub(in crate::http) fn invalid_token(detail: impl Into<String>) -> Self {
         let mut problem = Self::new(Code::NeedsToken, detail);
-        problem.0.challenge = Some(r#"Bearer error="invalid_token""#);
+        problem.0.auth_challenge = Some(r#"Bearer error="invalid_token""#);
         problem
     }
 
     /// Adds a Basic challenge to a 401, because some tools send credentials only when challenged.
     pub(in crate::http) fn with_basic_challenge(mut self) -> Self {
-        self.0.offers_basic = self.0.code == Code::NeedsToken;
+        self.0.offers_basic_auth = self.0.code == Code::NeedsToken;
         self
     }
 
@@ -238,10 +244,10 @@ impl Problem {
         if kind.status == StatusCode::SERVICE_UNAVAILABLE {
             headers.entry(RETRY_AFTER).or_insert(HeaderValue::from_static("1"));
         }
-        if let Some(challenge) = self.0.challenge {
+        if let Some(challenge) = self.0.auth_challenge {
             headers.insert(WWW_AUTHENTICATE, HeaderValue::from_static(challenge));
         }
-        if self.0.offers_basic {
+        if self.0.offers_basic_auth {
             headers.append(WWW_AUTHENTICATE, HeaderValue::from_static(r#"Basic realm="a3.store""#));
         }
         if self.0.code == Code::UnsupportedEncoding {

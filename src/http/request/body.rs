@@ -38,18 +38,18 @@ pub(in crate::http) struct BodyBudget {
     largest_value_bytes: usize,
     batch_bytes_max: usize,
     timeout: Duration,
-    memory: Arc<SharedLimit>,
+    memory_limit: Arc<SharedLimit>,
     /// A lock that lets one request body at a time exceed the memory limit, so that partially read
     /// bodies cannot deadlock while waiting for memory.
-    overdraft: Arc<Mutex<()>>,
+    over_limit_lock: Arc<Mutex<()>>,
 }
 
 /// A buffered request body. It counts against the memory budget until it is dropped.
 #[derive(Debug, Default)]
 pub(in crate::http) struct BufferedBody {
     pub(in crate::http) bytes: Bytes,
-    shares: Vec<Share>,
-    overdraft: Option<OwnedMutexGuard<()>>,
+    memory_shares: Vec<Share>,
+    over_limit_guard: Option<OwnedMutexGuard<()>>,
 }
 
 impl BodyBudget {
@@ -60,8 +60,8 @@ impl BodyBudget {
             largest_value_bytes: options.largest_value_bytes(),
             batch_bytes_max: options.batch_bytes_max,
             timeout: options.body_timeout,
-            memory: SharedLimit::for_bytes(options.memory.body_bytes),
-            overdraft: Arc::default(),
+            memory_limit: SharedLimit::for_bytes(options.memory.body_bytes),
+            over_limit_lock: Arc::default(),
         }
     }
 
@@ -124,7 +124,7 @@ impl BodyBudget {
         client: &Requester,
         bytes: usize,
     ) -> Result<Share, Problem> {
-        self.memory.try_take(client, bytes).ok_or_else(no_memory_problem)
+        self.memory_limit.try_take(client, bytes).ok_or_else(no_memory_problem)
     }
 
     /// Returns the next chunk of a streamed body, or `None` at its end. There is no size limit.
@@ -132,7 +132,10 @@ impl BodyBudget {
     /// # Errors
     /// Fails with `body-timeout` if the client is too slow, or `bad-request` if the body is
     /// malformed.
-    pub(in crate::http) async fn next(&self, body: &mut Body) -> Result<Option<Bytes>, Problem> {
+    pub(in crate::http) async fn next_streamed_chunk(
+        &self,
+        body: &mut Body,
+    ) -> Result<Option<Bytes>, Problem> {
         self.next_chunk(body, Instant::now() + self.timeout, &mut None).await
     }
 
@@ -201,7 +204,7 @@ impl BodyBudget {
             if length > allowed_bytes {
                 let extra_bytes = length + SMALL_VALUE_BYTES_MAX - allowed_bytes;
                 let started_at = Instant::now();
-                let is_bulk = self.memory.is_bulk(length + body.size_hint().lower() as usize);
+                let is_bulk = self.memory_limit.is_bulk(length + body.size_hint().lower() as usize);
                 let client = if is_bulk { &client.as_bulk() } else { client };
                 Box::pin(self.grow_reservation(&mut buffered, client, extra_bytes)).await?;
                 allowed_bytes += extra_bytes;
@@ -225,26 +228,26 @@ impl BodyBudget {
     }
 
     /// Reserves more memory for a body. Waits until the memory is available or this body acquires
-    /// the `overdraft` lock, which allows one body at a time to exceed the limit.
+    /// `over_limit_lock`, which allows one body at a time to exceed the limit.
     async fn grow_reservation(
         &self,
         body: &mut BufferedBody,
         client: &Requester,
         bytes: usize,
     ) -> Result<(), Problem> {
-        if body.overdraft.is_none() {
-            let overdraft = Arc::clone(&self.overdraft).lock_owned();
+        if body.over_limit_guard.is_none() {
+            let overdraft = Arc::clone(&self.over_limit_lock).lock_owned();
             tokio::select! {
                 biased;
-                share = self.memory.take(client, bytes, Instant::now() + self.timeout) => {
-                    body.shares.push(share.ok_or_else(no_memory_problem)?);
+                share = self.memory_limit.reserve(client, bytes, Instant::now() + self.timeout) => {
+                    body.memory_shares.push(share.ok_or_else(no_memory_problem)?);
                     return Ok(());
                 }
-                overdraft = overdraft => body.overdraft = Some(overdraft),
+                overdraft = overdraft => body.over_limit_guard = Some(overdraft),
             }
         }
 
-        body.shares.push(self.memory.force_take(&client.as_bulk(), bytes));
+        body.memory_shares.push(self.memory_limit.force_take(&client.as_bulk(), bytes));
         Ok(())
     }
 
@@ -356,7 +359,7 @@ mod tests {
         let oversized_batch = bodies.read_batch(&client, Body::from("1234567890123")).await;
         assert_eq!(oversized_batch.unwrap_err().code(), Code::BodyTooLarge);
 
-        assert_eq!(bodies.memory.used(), 0);
+        assert_eq!(bodies.memory_limit.used(), 0);
     }
 
     #[test]
@@ -398,16 +401,22 @@ mod tests {
         let mut body = Body::from_stream(slow.chain(stream::pending()));
 
         for _ in 0..10 {
-            assert_eq!(bodies.next(&mut body).await.unwrap().unwrap(), "1234567");
+            assert_eq!(bodies.next_streamed_chunk(&mut body).await.unwrap().unwrap(), "1234567");
         }
-        assert_eq!(bodies.next(&mut body).await.unwrap_err().code(), Code::BodyTimeout);
+        assert_eq!(
+            bodies.next_streamed_chunk(&mut body).await.unwrap_err().code(),
+            Code::BodyTimeout
+        );
         assert_eq!(started_at.elapsed().as_secs(), 320);
 
         let broken = stream::iter([Ok(Bytes::from_static(b"1")), Err(Error::new("gone"))]);
         let mut body = Body::from_stream(broken);
-        assert!(bodies.next(&mut body).await.is_ok());
-        assert_eq!(bodies.next(&mut body).await.unwrap_err().code(), Code::BadRequest);
-        assert!(bodies.next(&mut Body::empty()).await.unwrap().is_none());
+        assert!(bodies.next_streamed_chunk(&mut body).await.is_ok());
+        assert_eq!(
+            bodies.next_streamed_chunk(&mut body).await.unwrap_err().code(),
+            Code::BadRequest
+        );
+        assert!(bodies.next_streamed_chunk(&mut Body::empty()).await.unwrap().is_none());
     }
 
     const MIB: usize = 1024 * 1024;
@@ -433,18 +442,22 @@ mod tests {
         let bodies = bodies(8 * MIB);
         let large = async |_| {
             let _body = bodies.read(slow_body(8, MIB, 1)).await.unwrap();
-            assert!(bodies.memory.used() <= (16 + 8 + 2) * MIB, "{}", bodies.memory.used());
+            assert!(
+                bodies.memory_limit.used() <= (16 + 8 + 2) * MIB,
+                "{}",
+                bodies.memory_limit.used()
+            );
         };
         let small = async {
             tokio::time::sleep(Duration::from_secs(5)).await;
             let started_at = Instant::now();
-            assert!(bodies.memory.used() >= 16 * MIB);
+            assert!(bodies.memory_limit.used() >= 16 * MIB);
             assert!(bodies.read(Body::from("v")).await.is_ok());
             assert!(started_at.elapsed().is_zero());
         };
 
         tokio::join!(futures_util::future::join_all([(); 6].map(large)), small);
-        assert_eq!(bodies.memory.used(), 0);
+        assert_eq!(bodies.memory_limit.used(), 0);
     }
 
     #[tokio::test(start_paused = true)]
@@ -452,6 +465,6 @@ mod tests {
         let bodies = bodies(8 * MIB);
         let mut waiting = Box::pin(bodies.read(slow_body(2, 1, 10)));
         assert!(tokio::time::timeout(Duration::from_secs(15), &mut waiting).await.is_err());
-        assert_eq!(bodies.memory.used(), 0);
+        assert_eq!(bodies.memory_limit.used(), 0);
     }
 }

@@ -198,11 +198,11 @@ fn tags_text(tags: Option<&EntityTags>) -> String {
 /// The result of evaluating a read's preconditions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::http) enum ReadDecision {
-    Send,
+    SendValue,
     /// The client already has the value.
     NotModified,
     /// The value is not the one that the client expects.
-    Failed,
+    PreconditionFailed,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -210,10 +210,10 @@ pub(in crate::http) struct ReadConditions {
     /// `If-Match` or `If-Unmodified-Since`. If it fails, the response is 412.
     precondition: Condition,
     /// `If-None-Match`. If it fails, the response is 304.
-    none_match: Condition,
+    if_none_match: Condition,
     /// `If-Modified-Since`, stored as the opposite condition. If the value has not been modified
     /// since that date, the response is 304.
-    unmodified: Condition,
+    unmodified_since: Condition,
 }
 
 headers! {
@@ -246,8 +246,11 @@ impl ReadConditions {
 
         Ok(Self {
             precondition,
-            none_match: Condition { if_none_match, ..Condition::default() },
-            unmodified: Condition { if_unmodified_since: modified_since, ..Condition::default() },
+            if_none_match: Condition { if_none_match, ..Condition::default() },
+            unmodified_since: Condition {
+                if_unmodified_since: modified_since,
+                ..Condition::default()
+            },
         })
     }
 
@@ -255,20 +258,21 @@ impl ReadConditions {
     /// [`Condition::resolve_date_to_timestamp`].
     pub(in crate::http) fn translate_dates(&mut self, timestamp_at: impl Fn(u64) -> Hlc) {
         self.precondition.resolve_date_to_timestamp(&timestamp_at);
-        self.unmodified.resolve_date_to_timestamp(&timestamp_at);
+        self.unmodified_since.resolve_date_to_timestamp(&timestamp_at);
     }
 
     /// Evaluates the conditions in the order that RFC 9110, section 13.2.2, prescribes.
     pub(in crate::http) fn evaluate(&self, record: &Record) -> ReadDecision {
         if !self.precondition.is_met_by(Some(record)) {
-            return ReadDecision::Failed;
+            return ReadDecision::PreconditionFailed;
         }
 
-        let unmodified = !self.unmodified.is_empty() && self.unmodified.is_met_by(Some(record));
-        if unmodified || !self.none_match.is_met_by(Some(record)) {
+        let unmodified =
+            !self.unmodified_since.is_empty() && self.unmodified_since.is_met_by(Some(record));
+        if unmodified || !self.if_none_match.is_met_by(Some(record)) {
             ReadDecision::NotModified
         } else {
-            ReadDecision::Send
+            ReadDecision::SendValue
         }
     }
 
@@ -278,7 +282,7 @@ impl ReadConditions {
     ///   that does not list the tombstone's version. This lets a client that already knows about
     ///   the deletion wait for the next change.
     pub(in crate::http) fn ends_long_poll(&self, found: &ReadResult) -> bool {
-        match (&found.record, &self.none_match.if_none_match) {
+        match (&found.record, &self.if_none_match.if_none_match) {
             (Some(record), _) if found.live => self.evaluate(record) != ReadDecision::NotModified,
             (_, None) => false,
             (Some(tombstone), Some(EntityTags::Of(known))) => !known.contains(&tombstone.version),
@@ -498,27 +502,27 @@ mod tests {
 
     #[test]
     fn read_conditions_are_evaluated_in_rfc_order() {
-        use ReadDecision::{Failed, NotModified, Send};
+        use ReadDecision::{NotModified, PreconditionFailed, SendValue};
         let early = "Thu, 01 Jan 1970 00:00:04 GMT";
         let weak = format!("W/{TAG}");
         let table: [(&[(&'static str, &str)], ReadDecision); 17] = [
-            (&[], Send),
-            (&[("if-match", TAG)], Send),
-            (&[("if-match", "*")], Send),
-            (&[("if-match", &weak)], Send),
-            (&[("if-match", "\"x\"")], Failed),
-            (&[("if-unmodified-since", DATE)], Send),
-            (&[("if-unmodified-since", early)], Failed),
-            (&[("if-match", TAG), ("if-unmodified-since", early)], Send),
+            (&[], SendValue),
+            (&[("if-match", TAG)], SendValue),
+            (&[("if-match", "*")], SendValue),
+            (&[("if-match", &weak)], SendValue),
+            (&[("if-match", "\"x\"")], PreconditionFailed),
+            (&[("if-unmodified-since", DATE)], SendValue),
+            (&[("if-unmodified-since", early)], PreconditionFailed),
+            (&[("if-match", TAG), ("if-unmodified-since", early)], SendValue),
             (&[("if-none-match", TAG)], NotModified),
             (&[("if-none-match", &weak)], NotModified),
-            (&[("if-none-match", "\"x\"")], Send),
+            (&[("if-none-match", "\"x\"")], SendValue),
             (&[("if-match", TAG), ("if-none-match", TAG)], NotModified),
-            (&[("if-match", "\"x\""), ("if-none-match", TAG)], Failed),
+            (&[("if-match", "\"x\""), ("if-none-match", TAG)], PreconditionFailed),
             (&[("if-modified-since", DATE)], NotModified),
-            (&[("if-modified-since", early)], Send),
-            (&[("if-none-match", "\"x\""), ("if-modified-since", DATE)], Send),
-            (&[("if-unmodified-since", early), ("if-modified-since", DATE)], Failed),
+            (&[("if-modified-since", early)], SendValue),
+            (&[("if-none-match", "\"x\""), ("if-modified-since", DATE)], SendValue),
+            (&[("if-unmodified-since", early), ("if-modified-since", DATE)], PreconditionFailed),
         ];
 
         for (fields, expected) in table {

@@ -52,7 +52,7 @@ impl JsonFields {
 
     /// Removes a field and converts it with `parse`. The field is required unless it has a
     /// `default`. `expected` describes a valid value for the error message.
-    pub(in crate::http) fn take<T>(
+    pub(in crate::http) fn take_field<T>(
         &mut self,
         name: &'static str,
         default: Option<T>,
@@ -76,7 +76,7 @@ impl JsonFields {
 
     /// Takes an optional string field. `null` counts as missing.
     pub(in crate::http) fn take_string(&mut self, name: &'static str) -> Option<String> {
-        let text = self.take(name, Some(None), "a string", |value| match value {
+        let text = self.take_field(name, Some(None), "a string", |value| match value {
             Value::String(text) => Some(Some(text)),
             Value::Null => Some(None),
             _ => None,

@@ -90,7 +90,7 @@ pub(in crate::http) fn percent_decode(raw: &[u8]) -> Option<Cow<'_, [u8]>> {
     while let Some((byte, tail)) = rest.split_first() {
         if *byte == b'%' {
             let [high, low, ..] = tail else { return None };
-            decoded.push(nibble(*high)? << 4 | nibble(*low)?);
+            decoded.push(hex_digit_value(*high)? << 4 | hex_digit_value(*low)?);
             rest = tail.get(2..)?;
         } else {
             decoded.push(*byte);
@@ -100,7 +100,7 @@ pub(in crate::http) fn percent_decode(raw: &[u8]) -> Option<Cow<'_, [u8]>> {
     Some(Cow::Owned(decoded))
 }
 
-fn nibble(digit: u8) -> Option<u8> {
+fn hex_digit_value(digit: u8) -> Option<u8> {
     char::from(digit).to_digit(16).map(|n| n as u8)
 }
 

@@ -19,7 +19,7 @@ pub(in crate::http) const TIMEOUT_MAX: Duration = Duration::from_secs(60);
 /// How to parse a parameter, and how to describe it in errors and in OpenAPI.
 pub(in crate::http) struct ParameterKind<T> {
     /// Completes the sentence "must be ..." in an error message.
-    expected: &'static str,
+    expected_format: &'static str,
     parse: fn(&[u8]) -> Option<T>,
     pub(super) schema: fn() -> ObjectBuilder,
     pub(super) required: bool,
@@ -27,11 +27,11 @@ pub(in crate::http) struct ParameterKind<T> {
 
 impl<T> ParameterKind<T> {
     pub(in crate::http) const fn new(
-        expected: &'static str,
+        expected_format: &'static str,
         parse: fn(&[u8]) -> Option<T>,
         schema: fn() -> ObjectBuilder,
     ) -> Self {
-        Self { expected, parse, schema, required: false }
+        Self { expected_format, parse, schema, required: false }
     }
 
     pub(super) const fn required(self) -> Self {
@@ -40,7 +40,7 @@ impl<T> ParameterKind<T> {
 
     /// Parses a parameter's text. On failure, returns a message that describes the valid values.
     pub(in crate::http) fn read(&self, text: &[u8]) -> Result<T, String> {
-        (self.parse)(text).ok_or_else(|| format!("must be {}", self.expected))
+        (self.parse)(text).ok_or_else(|| format!("must be {}", self.expected_format))
     }
 
     /// Returns the schema for a JSON field of this kind.

@@ -107,7 +107,7 @@ impl<'a> Query<'a> {
     pub(in crate::http) fn ignore_unknown_unless_similar_to(&mut self, reserved: &[&str]) {
         self.errors.retain(|error| {
             let name = percent_decode_str(&error.name).decode_utf8_lossy().to_ascii_lowercase();
-            reserved.iter().any(|reserved| resembles(&name, reserved))
+            reserved.iter().any(|reserved| is_misspelling_of(&name, reserved))
         });
     }
 
@@ -130,7 +130,7 @@ impl<'a> Query<'a> {
 /// Whether `name` is probably a misspelling of `reserved`. One typo is allowed for every four
 /// characters of `reserved`. If `reserved` has at least eight characters, any name that contains it
 /// also matches.
-fn resembles(name: &str, reserved: &str) -> bool {
+fn is_misspelling_of(name: &str, reserved: &str) -> bool {
     let typos_max = reserved.len() / 4;
     strsim::osa_distance(name, reserved) <= typos_max
         || (reserved.len() > 7 && name.contains(reserved))

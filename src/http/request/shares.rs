@@ -46,7 +46,7 @@ const WAITERS_MAX: usize = 8192;
 /// The client that is charged for a request, identified by its access token or else by its address.
 #[derive(Clone, Debug, Default)]
 pub(in crate::http) struct Requester {
-    holder: Option<TokenHolder>,
+    token_holder: Option<TokenHolder>,
     address: Option<IpAddr>,
     is_bulk: bool,
 }
@@ -60,7 +60,7 @@ pub(in crate::http) enum RequesterId {
 impl Requester {
     pub(in crate::http) fn from_extensions(extensions: &Extensions) -> Self {
         let address = extensions.get::<ConnectionAddresses>().map(|addresses| addresses.client);
-        Self { holder: TokenHolder::from_extensions(extensions), address, is_bulk: false }
+        Self { token_holder: TokenHolder::from_extensions(extensions), address, is_bulk: false }
     }
 
     pub(in crate::http) fn from_address(address: IpAddr) -> Self {
@@ -74,14 +74,14 @@ impl Requester {
     }
 
     pub(in crate::http) fn name(&self) -> RequesterId {
-        match &self.holder {
+        match &self.token_holder {
             Some(TokenHolder(token)) => RequesterId::Token(token.id.clone()),
             None => RequesterId::Address(self.address),
         }
     }
 
     fn is_admin(&self) -> bool {
-        self.holder.as_ref().is_some_and(|TokenHolder(token)| token.grants.admin)
+        self.token_holder.as_ref().is_some_and(|TokenHolder(token)| token.grants.admin)
     }
 }
 
@@ -96,7 +96,7 @@ impl<S: Sync> FromRequestParts<S> for Requester {
 /// The key under which usage is tracked. Each client has one account for bulk (very large)
 /// reservations, and one for all others.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Account {
+struct UsageAccount {
     client: RequesterId,
     is_bulk: bool,
 }
@@ -109,13 +109,13 @@ pub(in crate::http) struct SharedLimit {
     headroom: usize,
     used: AtomicUsize,
     /// How far bulk reservations have pushed `used` over the limit.
-    excess: AtomicUsize,
+    amount_over_limit: AtomicUsize,
     /// How much each client has reserved. Reservations are only recorded while more than half of
     /// the limit is in use, so a lightly loaded node never has to lock this mutex.
-    usage_by_client: Mutex<BTreeMap<Account, usize>>,
+    usage_by_client: Mutex<BTreeMap<UsageAccount, usize>>,
     waiter_count: AtomicUsize,
     /// Keeps waiters in FIFO order. Whoever holds this lock is served next.
-    queue: tokio::sync::Mutex<()>,
+    waiter_queue: tokio::sync::Mutex<()>,
     capacity_freed: Notify,
 }
 
@@ -136,10 +136,10 @@ impl SharedLimit {
             max,
             headroom,
             used: AtomicUsize::new(0),
-            excess: AtomicUsize::new(0),
+            amount_over_limit: AtomicUsize::new(0),
             usage_by_client: Mutex::default(),
             waiter_count: AtomicUsize::new(0),
-            queue: tokio::sync::Mutex::default(),
+            waiter_queue: tokio::sync::Mutex::default(),
             capacity_freed: Notify::new(),
         })
     }
@@ -169,7 +169,7 @@ impl SharedLimit {
 
     fn fits_headroom(&self, client: &Requester, amount: usize) -> bool {
         let usage = |is_bulk| {
-            let account = Account { client: client.name(), is_bulk };
+            let account = UsageAccount { client: client.name(), is_bulk };
             self.usage_by_client.lock().get(&account).copied().unwrap_or(0)
         };
 
@@ -178,7 +178,7 @@ impl SharedLimit {
         if client.is_bulk || self.is_bulk(amount) {
             client_usage += usage(true);
         } else {
-            total_usage = total_usage.saturating_sub(self.excess.load(Ordering::SeqCst));
+            total_usage = total_usage.saturating_sub(self.amount_over_limit.load(Ordering::SeqCst));
         }
 
         let has_headroom = total_usage < self.max + self.headroom;
@@ -188,7 +188,7 @@ impl SharedLimit {
 
     /// Waits until `amount` can be reserved. Returns `None` if the deadline passes or the queue is
     /// full.
-    pub(in crate::http) async fn take(
+    pub(in crate::http) async fn reserve(
         self: &Arc<Self>,
         client: &Requester,
         amount: usize,
@@ -206,7 +206,7 @@ impl SharedLimit {
     async fn wait_for_share(self: &Arc<Self>, client: &Requester, amount: usize) -> Option<Share> {
         let _waiter = Waiter::begin(&self.waiter_count)?;
         let wait_in_queue = async {
-            let queue_guard = self.queue.lock().await;
+            let queue_guard = self.waiter_queue.lock().await;
             while self.used() >= self.max {
                 self.capacity_freed.notified().await;
             }
@@ -215,8 +215,8 @@ impl SharedLimit {
 
         // A slow bulk transfer may keep usage above the limit for minutes. In that case, an
         // ordinary request may skip the queue as soon as it fits into the headroom.
-        let is_behind_bulk =
-            self.excess.load(Ordering::SeqCst) > 0 && !(client.is_bulk || self.is_bulk(amount));
+        let is_behind_bulk = self.amount_over_limit.load(Ordering::SeqCst) > 0
+            && !(client.is_bulk || self.is_bulk(amount));
         let wait_for_headroom = async {
             while !self.fits_headroom(client, amount) {
                 sleep(HEADROOM_CHECK_INTERVAL).await;
@@ -238,15 +238,15 @@ impl SharedLimit {
     ) -> Share {
         let used = self.used.fetch_add(amount, Ordering::SeqCst) + amount;
         let is_bulk = client.is_bulk || self.is_bulk(amount);
-        let excess = if is_bulk { used.saturating_sub(self.max).min(amount) } else { 0 };
-        self.excess.fetch_add(excess, Ordering::SeqCst);
+        let amount_over_limit = if is_bulk { used.saturating_sub(self.max).min(amount) } else { 0 };
+        self.amount_over_limit.fetch_add(amount_over_limit, Ordering::SeqCst);
 
         let is_tracked = used > self.max / 2 && amount > 0;
-        let account = is_tracked.then(|| Account { client: client.name(), is_bulk });
+        let account = is_tracked.then(|| UsageAccount { client: client.name(), is_bulk });
         if let Some(account) = &account {
             *self.usage_by_client.lock().entry(account.clone()).or_default() += amount;
         }
-        Share { limit: Arc::clone(self), amount, account, excess }
+        Share { limit: Arc::clone(self), amount, account, amount_over_limit }
     }
 }
 
@@ -271,23 +271,23 @@ impl Drop for Waiter<'_> {
 pub(in crate::http) struct Share {
     limit: Arc<SharedLimit>,
     amount: usize,
-    account: Option<Account>,
-    excess: usize,
+    account: Option<UsageAccount>,
+    amount_over_limit: usize,
 }
 
 impl Share {
     /// Holds the reservation until the last clone of the returned `Bytes` is dropped.
-    pub(in crate::http) fn attach(self, bytes: Bytes) -> Bytes {
-        struct Owner(
+    pub(in crate::http) fn attach_to_bytes(self, bytes: Bytes) -> Bytes {
+        struct ReservedBytes(
             Bytes,
             #[expect(dead_code, reason = "only held for its `Drop` implementation")] Share,
         );
-        impl AsRef<[u8]> for Owner {
+        impl AsRef<[u8]> for ReservedBytes {
             fn as_ref(&self) -> &[u8] {
                 &self.0
             }
         }
-        Bytes::from_owner(Owner(bytes, self))
+        Bytes::from_owner(ReservedBytes(bytes, self))
     }
 }
 
@@ -301,7 +301,7 @@ impl Drop for Share {
             }
         }
 
-        self.limit.excess.fetch_sub(self.excess, Ordering::SeqCst);
+        self.limit.amount_over_limit.fetch_sub(self.amount_over_limit, Ordering::SeqCst);
         self.limit.used.fetch_sub(self.amount, Ordering::SeqCst);
         if self.limit.waiter_count.load(Ordering::SeqCst) > 0 {
             self.limit.capacity_freed.notify_one();
@@ -353,7 +353,7 @@ mod tests {
             creator: None,
             grants: Grants { admin: true, ..Grants::default() },
         };
-        let admin = Requester { holder: Some(TokenHolder(Arc::new(token))), ..at(1) };
+        let admin = Requester { token_holder: Some(TokenHolder(Arc::new(token))), ..at(1) };
         assert_eq!(take_all(&limit, &admin).len(), 8);
 
         drop(taken);
@@ -366,7 +366,8 @@ mod tests {
         let limit = SharedLimit::new(10);
         let started_at = Instant::now();
         let hold = async |seconds| {
-            let _share = limit.take(&at(1), 64, started_at + Duration::from_secs(seconds)).await?;
+            let _share =
+                limit.reserve(&at(1), 64, started_at + Duration::from_secs(seconds)).await?;
             sleep(Duration::from_secs(2)).await;
             Some(started_at.elapsed().as_secs())
         };
@@ -379,7 +380,8 @@ mod tests {
     #[test]
     fn share_lasts_as_long_as_its_bytes() {
         let limit = SharedLimit::new(10);
-        let part = limit.force_take(&at(1), 3).attach(Bytes::from_static(b"abc")).slice(1..);
+        let part =
+            limit.force_take(&at(1), 3).attach_to_bytes(Bytes::from_static(b"abc")).slice(1..);
         assert_eq!(limit.used(), 3);
         drop(part);
         assert_eq!(limit.used(), 0);

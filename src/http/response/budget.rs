@@ -25,8 +25,8 @@ const RECORD_OVERHEAD_BYTES: usize = 512;
 /// behind large ones.
 #[derive(Debug)]
 pub(in crate::http) struct ResponseBudget {
-    small: Arc<SharedLimit>,
-    large: Arc<SharedLimit>,
+    small_responses: Arc<SharedLimit>,
+    large_responses: Arc<SharedLimit>,
 }
 
 /// The memory reserved for one response.
@@ -39,13 +39,13 @@ pub(in crate::http) struct ResponseMemory {
 impl ResponseBudget {
     pub(in crate::http) fn new(memory: &MemoryPlan) -> Self {
         Self {
-            small: SharedLimit::new(memory.small_response_bytes),
-            large: SharedLimit::for_bytes(memory.response_bytes),
+            small_responses: SharedLimit::new(memory.small_response_bytes),
+            large_responses: SharedLimit::for_bytes(memory.response_bytes),
         }
     }
 
     fn limit_for(&self, bytes: usize) -> &Arc<SharedLimit> {
-        if bytes <= SMALL_VALUE_BYTES_MAX { &self.small } else { &self.large }
+        if bytes <= SMALL_VALUE_BYTES_MAX { &self.small_responses } else { &self.large_responses }
     }
 
     /// Grows a reservation. Returns false if the client would have to wait for the memory.
@@ -88,7 +88,7 @@ impl ResponseBudget {
             drop((found, memory));
             let share = self
                 .limit_for(bytes)
-                .take(client, bytes, deadline)
+                .reserve(client, bytes, deadline)
                 .await
                 .ok_or_else(no_memory_problem)?;
             memory = ResponseMemory { bytes, share: Some(share) };
@@ -117,14 +117,14 @@ fn no_memory_problem() -> Problem {
 
 impl ResponseMemory {
     /// Holds the reservation until the last clone of the returned `Bytes` is dropped.
-    pub(in crate::http) fn attach(self, bytes: Bytes) -> Bytes {
+    pub(in crate::http) fn attach_to_bytes(self, bytes: Bytes) -> Bytes {
         match self.share {
-            Some(share) => share.attach(bytes),
+            Some(share) => share.attach_to_bytes(bytes),
             None => bytes,
         }
     }
 
-    /// Like [`Self::attach`], for a response whose body is in memory.
+    /// Like [`Self::attach_to_bytes`], for a response whose body is in memory.
     pub(in crate::http) async fn attach_to(self, response: Response) -> Response {
         if self.share.is_none() {
             return response;
@@ -133,7 +133,7 @@ impl ResponseMemory {
         let (head, body) = response.into_parts();
         // An in-memory body is a single chunk, so reading it cannot fail.
         let bytes = axum::body::to_bytes(body, usize::MAX).await.unwrap_or_default();
-        Response::from_parts(head, Body::from(self.attach(bytes)))
+        Response::from_parts(head, Body::from(self.attach_to_bytes(bytes)))
     }
 }
 

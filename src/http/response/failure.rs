@@ -52,7 +52,7 @@ pub(in crate::http) fn failure_problem(operation: FailedOperation, failure: Fail
             return rejection_problem(code, &failure);
         }
         FailureKind::NotUpgraded => return rejection_problem(Code::NotUpgraded, &failure),
-        FailureKind::KeyReused => return rejection_problem(Code::KeyReused, &failure),
+        FailureKind::IdempotencyKeyReused => return rejection_problem(Code::KeyReused, &failure),
         FailureKind::VersionsExhausted => return rejection_problem(Code::Exhausted, &failure),
     };
 
@@ -99,7 +99,9 @@ fn describe_shortage(failure: &Failure) -> String {
         Level::Linearizable => "this request".to_owned(),
         _ => format!("consistency {level}"),
     };
-    let Some(Shortfall { set_index, available, total }) = find_shortfall(failure, placement) else {
+    let Some(ReplicaShortfall { set_index, available_replicas: available, total_replicas: total }) =
+        find_shortfall(failure, placement)
+    else {
         return format!(
             "{subject} needs {required} replicas in every protocol round, but one round received \
              too few replies"
@@ -142,26 +144,30 @@ fn describe_shortage(failure: &Failure) -> String {
 }
 
 /// A write set with fewer available replicas than the consistency level requires.
-struct Shortfall {
+struct ReplicaShortfall {
     set_index: usize,
-    available: usize,
-    total: usize,
+    available_replicas: usize,
+    total_replicas: usize,
 }
 
 /// Finds the first write set with too few available replicas for the consistency level.
 ///
 /// An operation gives up as soon as it cannot succeed, without waiting for the remaining replicas.
 /// Those replicas therefore count as available, unless the operation timed out.
-fn find_shortfall(failure: &Failure, placement: &Placement) -> Option<Shortfall> {
+fn find_shortfall(failure: &Failure, placement: &Placement) -> Option<ReplicaShortfall> {
     let is_available = |node: &&NodeNum| match failure.kind {
         FailureKind::TimedOut => failure.acked.contains(node),
         _ => failed_home_replicas(failure, placement).all(|(failed, _)| failed != *node),
     };
 
     for (set_index, set) in placement.write_sets.iter().enumerate() {
-        let available = set.iter().filter(is_available).count();
-        if available < failure.level.replies_needed(set.len()) {
-            return Some(Shortfall { set_index, available, total: set.len() });
+        let available_replicas = set.iter().filter(is_available).count();
+        if available_replicas < failure.level.replies_needed(set.len()) {
+            return Some(ReplicaShortfall {
+                set_index,
+                available_replicas,
+                total_replicas: set.len(),
+            });
         }
     }
     None
@@ -240,7 +246,7 @@ mod tests {
         let table = [
             (FailureKind::ConditionFailed, 412, "precondition-failed", false),
             (FailureKind::Conflict, 409, "conflict", true),
-            (FailureKind::KeyReused, 422, "idempotency-key-reused", false),
+            (FailureKind::IdempotencyKeyReused, 422, "idempotency-key-reused", false),
             (FailureKind::VersionsExhausted, 409, "condition-count-exhausted", false),
         ];
 

@@ -95,7 +95,7 @@ pub(super) fn read_response(
     };
 
     let mut response = match conditions.evaluate(record) {
-        ReadDecision::Failed => {
+        ReadDecision::PreconditionFailed => {
             let mut response = condition_failed(Some(&record.version)).into_response();
             insert_version(response.headers_mut(), &record.version);
             response.headers_mut().insert(A3_STRICT.clone(), bool_header(found.strict));

@@ -125,7 +125,7 @@ pub(in crate::http) struct AccessCheck {
     signer: TokenSigner,
     node: Arc<Node>,
     /// Whether requests without a token are allowed, too.
-    is_optional: bool,
+    is_token_optional: bool,
     requests_without_token: Counter,
     usage: TokenUsage,
     /// Caches signature checks. It is keyed by the token's SHA-256, because comparing the secret
@@ -134,12 +134,16 @@ pub(in crate::http) struct AccessCheck {
 }
 
 impl AccessCheck {
-    pub(in crate::http) fn new(signer: TokenSigner, node: Arc<Node>, is_optional: bool) -> Self {
+    pub(in crate::http) fn new(
+        signer: TokenSigner,
+        node: Arc<Node>,
+        is_token_optional: bool,
+    ) -> Self {
         let without_token = metrics::counter(WITHOUT_TOKEN, &[]);
         Self {
             signer,
             node,
-            is_optional,
+            is_token_optional,
             requests_without_token: without_token,
             usage: TokenUsage::new(),
             verified_tokens: Mutex::default(),
@@ -195,7 +199,7 @@ impl AccessCheck {
             })?,
             // `/tokens` always requires a token. Otherwise, anyone could create one now and keep
             // their access after tokens become mandatory.
-            None if self.is_optional && !uri.path().starts_with("/tokens") => {
+            None if self.is_token_optional && !uri.path().starts_with("/tokens") => {
                 self.requests_without_token.increment(1);
                 return Ok(());
             }
@@ -213,7 +217,7 @@ impl AccessCheck {
             let body = CheckedBody {
                 body: std::mem::take(request.body_mut()),
                 node: Arc::clone(&self.node),
-                holder: holder.clone(),
+                token_holder: holder.clone(),
                 counters: self.usage.counters_for(&holder.0.name),
             };
             *request.body_mut() = Body::new(body);
@@ -235,12 +239,12 @@ impl AccessCheck {
         }
 
         if let Some(bytes) = response.body().size_hint().exact() {
-            counters.sent.increment(bytes);
+            counters.bytes_sent.increment(bytes);
             return response;
         }
 
         let count = move |frame: Frame<Bytes>| {
-            counters.sent.increment(data_bytes(&frame));
+            counters.bytes_sent.increment(data_bytes(&frame));
             frame
         };
         response.map(|body| Body::new(body.map_frame(count)))
@@ -249,10 +253,10 @@ impl AccessCheck {
     /// Makes a long poll or a stream fail if the client's token expires or is revoked in the
     /// meantime.
     pub(super) fn enforce_validity(&self, holder: TokenHolder, response: Response) -> Response {
-        let is_long_poll = response.extensions().get::<LongPolled>().is_some();
+        let is_long_poll = response.extensions().get::<LongPollResponse>().is_some();
         if is_long_poll && let Err(reason) = self.node.access().check(&holder.0) {
             let mut response = holder.rejection_problem(reason).into_response();
-            response.extensions_mut().insert(LongPolled);
+            response.extensions_mut().insert(LongPollResponse);
             return response;
         }
 
@@ -292,7 +296,7 @@ fn data_bytes(frame: &Frame<Bytes>) -> u64 {
 struct CheckedBody {
     body: Body,
     node: Arc<Node>,
-    holder: TokenHolder,
+    token_holder: TokenHolder,
     counters: Arc<TokenCounters>,
 }
 
@@ -306,9 +310,9 @@ impl HttpBody for CheckedBody {
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
         let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
         if let Some(Ok(frame)) = &frame {
-            self.counters.received.increment(data_bytes(frame));
+            self.counters.bytes_received.increment(data_bytes(frame));
         }
-        match self.node.access().check(&self.holder.0) {
+        match self.node.access().check(&self.token_holder.0) {
             Ok(()) => Poll::Ready(frame),
             Err(reason) => Poll::Ready(Some(Err(axum::Error::new(reason)))),
         }
@@ -326,11 +330,11 @@ impl HttpBody for CheckedBody {
 /// Marks the response to a batch in which at least one operation was denied because the access
 /// token lacked permission.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::http) struct PartlyForbidden;
+pub(in crate::http) struct PartlyForbiddenBatch;
 
 /// Marks the response to a long poll, which is excluded from latency metrics.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::http) struct LongPolled;
+pub(in crate::http) struct LongPollResponse;
 
 #[cfg(test)]
 mod tests {

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use tracing::level_filters::LevelFilter;
 use tracing::{debug, info};
 
-use super::access::{PartlyForbidden, prefix_from_query};
+use super::access::{PartlyForbiddenBatch, prefix_from_query};
 use super::sites::is_safe;
 use crate::http::options::URI_BYTES_MAX;
 use crate::http::request::sender::{ConnectionAddresses, TokenHolder};
@@ -44,20 +44,20 @@ pub(super) struct AuditedRequest<'a> {
     method: Method,
     uri: Uri,
     client_address: Option<IpAddr>,
-    holder: Option<TokenHolder>,
+    token_holder: Option<TokenHolder>,
     id: HeaderValue,
     /// Whether the request reached its handler.
     is_admitted: bool,
     /// `None` until there is a response.
     status: Option<StatusCode>,
-    change: Option<TokenChange>,
+    token_change: Option<TokenChange>,
 }
 
 impl AuditedRequest<'_> {
     pub(super) fn record_response(&mut self, response: &mut Response) {
-        let is_refused = response.extensions().get::<PartlyForbidden>().is_some();
+        let is_refused = response.extensions().get::<PartlyForbiddenBatch>().is_some();
         self.status = Some(if is_refused { StatusCode::FORBIDDEN } else { response.status() });
-        self.change = response.extensions_mut().remove();
+        self.token_change = response.extensions_mut().remove();
     }
 
     fn is_refused(&self) -> bool {
@@ -104,18 +104,19 @@ impl AuditLog {
             uri: request.uri().clone(),
             client_address: ConnectionAddresses::from_request(request)
                 .map(|addresses| addresses.client),
-            holder: holder.cloned(),
+            token_holder: holder.cloned(),
             id: id.clone(),
             is_admitted,
             status: None,
-            change: None,
+            token_change: None,
         })
     }
 
     fn write(&self, request: &AuditedRequest<'_>) {
         // The names of these variables become the names of the log fields.
-        let AuditedRequest { method, uri, client_address: from, holder, id, status, .. } = request;
-        let token = holder.as_ref().map(|TokenHolder(token)| token);
+        let AuditedRequest { method, uri, client_address: from, token_holder, id, status, .. } =
+            request;
+        let token = token_holder.as_ref().map(|TokenHolder(token)| token);
         let who = token.map_or("-", |token| token.name.as_str());
         let token = token.map_or("-", |token| token.id.0.as_str());
         let from = from.map(tracing::field::display);
@@ -127,7 +128,7 @@ impl AuditLog {
         // Status 0 means that there was no response. The request may still have been executed.
         let status = status.map_or(0, |status| status.as_u16());
 
-        let (created, revoked) = match &request.change {
+        let (created, revoked) = match &request.token_change {
             Some(TokenChange::Created(token)) => (Some(token), None),
             Some(TokenChange::Revoked(id)) => (None, Some(id.0.as_str())),
             None => (None, None),

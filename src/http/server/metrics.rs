@@ -24,7 +24,7 @@ pub(super) struct Metrics {
     requests: [[Counter; STATUS_CLASSES.len()]; METHODS.len()],
     duration_seconds: Histogram,
     in_flight: Gauge,
-    shed: Counter,
+    shed_requests: Counter,
 }
 
 impl Default for Metrics {
@@ -36,7 +36,7 @@ impl Default for Metrics {
             requests: METHODS.map(|method| STATUS_CLASSES.map(|class| counter(method, class))),
             duration_seconds: metrics::histogram(HTTP_SECONDS, &[]),
             in_flight: metrics::gauge(HTTP_IN_FLIGHT, &[]),
-            shed: metrics::counter(HTTP_SHED, &[]),
+            shed_requests: metrics::counter(HTTP_SHED, &[]),
         }
     }
 }
@@ -50,8 +50,8 @@ impl Metrics {
         self.in_flight.decrement(1.0);
     }
 
-    pub(super) fn shed(&self) {
-        self.shed.increment(1);
+    pub(super) fn count_shed_request(&self) {
+        self.shed_requests.increment(1);
     }
 
     /// Counts a response, and records its latency if one is given.

@@ -26,7 +26,7 @@ use futures_util::FutureExt;
 use tokio::time::Instant;
 use tracing::Instrument;
 
-use super::access::{AccessCheck, LongPolled};
+use super::access::{AccessCheck, LongPollResponse};
 use super::audit::AuditLog;
 use super::hosts::{Hosts, check_host, request_authority};
 use super::metrics::Metrics;
@@ -55,7 +55,7 @@ pub(super) struct MissingTls;
 
 /// Marks the response to a request with a valid access token.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct HadToken;
+pub(super) struct AuthenticatedResponse;
 
 /// Gives a streaming handler access to the request ID, so that it can report errors mid-stream. The
 /// handler attaches a clone to its response, and the middleware fills in the ID.
@@ -69,17 +69,17 @@ impl RequestIdCell {
 }
 
 pub(in crate::http) struct Middleware {
-    ids: RequestIds,
+    request_ids: RequestIds,
     metrics: Metrics,
     request_limit: Arc<SharedLimit>,
     /// How long a request may wait for a permit when the node is at its request limit. Rejecting
     /// the request immediately would only make the client retry immediately.
     permit_timeout: Duration,
-    origins: Vec<HeaderValue>,
-    hosts: Hosts,
+    cors_origins: Vec<HeaderValue>,
+    allowed_hosts: Hosts,
     /// Verifies access tokens. `None` if the cluster does not require them.
-    access: Option<AccessCheck>,
-    audit: AuditLog,
+    access_check: Option<AccessCheck>,
+    audit_log: AuditLog,
     traces: Option<Arc<RecentTraces>>,
 }
 
@@ -87,21 +87,21 @@ impl Middleware {
     pub(in crate::http) fn new(
         entropy: &dyn Entropy,
         options: &Options,
-        access: Option<AccessCheck>,
+        access_check: Option<AccessCheck>,
     ) -> Self {
         Self {
-            ids: RequestIds::new(entropy),
+            request_ids: RequestIds::new(entropy),
             metrics: Metrics::default(),
             request_limit: SharedLimit::new(options.memory.requests),
             permit_timeout: options.request_timeout,
-            origins: options
+            cors_origins: options
                 .cors_origins
                 .iter()
                 .filter_map(|origin| HeaderValue::from_str(origin).ok())
                 .collect(),
-            hosts: Hosts::new(&options.hosts, &options.own_names),
-            access,
-            audit: AuditLog::default(),
+            allowed_hosts: Hosts::new(&options.hosts, &options.own_names),
+            access_check,
+            audit_log: AuditLog::default(),
             traces: None,
         }
     }
@@ -118,7 +118,7 @@ impl Middleware {
         started_at: Instant,
     ) -> Result<Option<Share>, Problem> {
         let Some(client) = client else { return Ok(None) };
-        let permit = self.request_limit.take(&client, 1, started_at + self.permit_timeout).await;
+        let permit = self.request_limit.reserve(&client, 1, started_at + self.permit_timeout).await;
         permit.map(Some).ok_or_else(|| Problem::from_code(Code::Overloaded))
     }
 
@@ -140,14 +140,14 @@ impl Middleware {
         check_host(request)?;
         let local = ConnectionAddresses::from_request(request).map(|addresses| addresses.local);
         if let Some(host) = request_authority(request)
-            .and_then(|authority| self.hosts.unknown_host(authority, local))
+            .and_then(|authority| self.allowed_hosts.unknown_host(authority, local))
         {
             let detail =
                 format!("unrecognized host name {host}; to allow it, add it to HTTP_HOSTS");
             return Err(Problem::new(Code::UnknownHost, detail));
         }
 
-        if !is_allowed(request, &self.origins) {
+        if !is_allowed(request, &self.cors_origins) {
             return Err(Problem::from_code(Code::CrossSite));
         }
         Ok(())
@@ -246,10 +246,10 @@ pub(in crate::http) async fn handle<F: Future<Output = Response>>(
     let mut verdict = middleware.check_head(&request);
     let mut holder = None;
     let mut audit_entry = None;
-    if let Some(access) = &middleware.access {
+    if let Some(access) = &middleware.access_check {
         verdict = verdict.and_then(|()| access.check(&mut request, &mut holder));
         audit_entry =
-            middleware.audit.begin(&request, &context.id, holder.as_ref(), verdict.is_ok());
+            middleware.audit_log.begin(&request, &context.id, holder.as_ref(), verdict.is_ok());
     }
     let had_token = verdict.is_ok() && holder.is_some();
 
@@ -284,7 +284,7 @@ pub(in crate::http) async fn handle<F: Future<Output = Response>>(
 
     // The remaining steps apply to every response, even if the request was rejected before it
     // reached the handler.
-    if let Some(access) = &middleware.access
+    if let Some(access) = &middleware.access_check
         && let Some(holder) = holder
     {
         response = access.record_usage(&holder, &method, response);
@@ -292,7 +292,7 @@ pub(in crate::http) async fn handle<F: Future<Output = Response>>(
     }
     render_error(&mut response, &method, &context.id, &middleware.metrics);
     if had_token {
-        response.extensions_mut().insert(HadToken);
+        response.extensions_mut().insert(AuthenticatedResponse);
     }
     context.adapt_to_origin_and_proxy(response.headers_mut());
     if let Some(entry) = &mut audit_entry {
@@ -302,7 +302,7 @@ pub(in crate::http) async fn handle<F: Future<Output = Response>>(
     context.add_ids(&mut response);
 
     // A long poll is slow on purpose, and would distort the latency histogram.
-    let is_long_poll = response.extensions().get::<LongPolled>().is_some();
+    let is_long_poll = response.extensions().get::<LongPollResponse>().is_some();
     let latency = (!is_long_poll).then(|| started_at.elapsed());
     middleware.metrics.on_response(&method, response.status(), latency);
     response
@@ -321,10 +321,10 @@ impl<'a> RequestContext<'a> {
     fn new(middleware: &'a Middleware, headers: &HeaderMap) -> Self {
         let traceparent = headers.get(&TRACEPARENT);
         Self {
-            id: middleware.ids.get_or_generate(headers),
+            id: middleware.request_ids.get_or_generate(headers),
             traceparent: traceparent.filter(|value| is_traceparent(value.as_bytes())).cloned(),
             proxy_prefix: ProxyPrefix::from_request(headers),
-            origin: listed_origin(headers, &middleware.origins),
+            origin: listed_origin(headers, &middleware.cors_origins),
         }
     }
 
@@ -396,7 +396,7 @@ fn render_error(response: &mut Response, method: &Method, id: &HeaderValue, metr
     response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
 
     if problem.code() == Code::Overloaded {
-        metrics.shed();
+        metrics.count_shed_request();
     }
     match problem.code() {
         Code::Internal => {
@@ -567,12 +567,17 @@ mod tests {
     fn request_id_is_generated_when_missing_or_invalid() {
         let middleware = middleware(&[]);
         let of = |id: &str| {
-            middleware.ids.get_or_generate(request("GET", "/", &[("x-request-id", id)]).headers())
+            middleware
+                .request_ids
+                .get_or_generate(request("GET", "/", &[("x-request-id", id)]).headers())
         };
         assert_eq!(of("abc-1"), "abc-1");
         assert_eq!(of("a b"), "000000000abc000000000001");
         assert_eq!(of(&"x".repeat(129)), "000000000abc000000000002");
-        assert_eq!(middleware.ids.get_or_generate(&HeaderMap::new()), "000000000abc000000000003");
+        assert_eq!(
+            middleware.request_ids.get_or_generate(&HeaderMap::new()),
+            "000000000abc000000000003"
+        );
     }
 
     #[test]

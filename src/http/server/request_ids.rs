@@ -14,12 +14,12 @@ pub(super) static X_REQUEST_ID: HeaderName = HeaderName::from_static("x-request-
 pub(super) struct RequestIds {
     /// 48 random bits, so that a restarted node does not repeat ids.
     prefix: u64,
-    next: AtomicU64,
+    next_number: AtomicU64,
 }
 
 impl RequestIds {
     pub(super) fn new(entropy: &dyn Entropy) -> Self {
-        Self { prefix: entropy.u64() >> 16, next: AtomicU64::new(1) }
+        Self { prefix: entropy.u64() >> 16, next_number: AtomicU64::new(1) }
     }
 
     pub(super) fn get_or_generate(&self, headers: &HeaderMap) -> HeaderValue {
@@ -30,7 +30,7 @@ impl RequestIds {
     }
 
     fn generate(&self) -> HeaderValue {
-        let sequence = self.next.fetch_add(1, Ordering::Relaxed);
+        let sequence = self.next_number.fetch_add(1, Ordering::Relaxed);
         let mut id = [0u8; 24];
         write_hex(self.prefix, &mut id[..12]);
         write_hex(sequence, &mut id[12..]);

@@ -24,9 +24,9 @@ metrics::table! {
 pub(super) struct TokenCounters {
     pub(super) requests: Counter,
     /// Bytes received in request bodies.
-    pub(super) received: Counter,
+    pub(super) bytes_received: Counter,
     /// Bytes sent in response bodies.
-    pub(super) sent: Counter,
+    pub(super) bytes_sent: Counter,
 }
 
 impl TokenCounters {
@@ -38,18 +38,18 @@ impl TokenCounters {
 
         let bytes = |direction| metrics::counter(BYTES, &[token, ("direction", direction)]);
         let requests = metrics::counter(REQUESTS, &[token]);
-        Arc::new(Self { requests, received: bytes("received"), sent: bytes("sent") })
+        Arc::new(Self { requests, bytes_received: bytes("received"), bytes_sent: bytes("sent") })
     }
 }
 
 pub(super) struct TokenUsage {
     by_name: Mutex<BTreeMap<String, Arc<TokenCounters>>>,
-    overflow: Arc<TokenCounters>,
+    overflow_counters: Arc<TokenCounters>,
 }
 
 impl TokenUsage {
     pub(super) fn new() -> Self {
-        Self { by_name: Mutex::default(), overflow: TokenCounters::new(OVERFLOW_LABEL) }
+        Self { by_name: Mutex::default(), overflow_counters: TokenCounters::new(OVERFLOW_LABEL) }
     }
 
     /// Returns the counters for a token name. The token must already be verified, or anyone could
@@ -61,7 +61,7 @@ impl TokenUsage {
         }
 
         if by_name.len() >= TOKEN_NAMES_MAX {
-            return Arc::clone(&self.overflow);
+            return Arc::clone(&self.overflow_counters);
         }
         Arc::clone(by_name.entry(name.to_owned()).or_insert_with(|| TokenCounters::new(name)))
     }
@@ -74,8 +74,9 @@ mod tests {
     #[test]
     fn names_beyond_the_limit_share_their_counters() {
         let usage = TokenUsage::new();
-        let is_named =
-            |n: &usize| !Arc::ptr_eq(&usage.counters_for(&format!("job-{n}")), &usage.overflow);
+        let is_named = |n: &usize| {
+            !Arc::ptr_eq(&usage.counters_for(&format!("job-{n}")), &usage.overflow_counters)
+        };
         assert_eq!((0..1000).filter(is_named).count(), TOKEN_NAMES_MAX);
         assert!(is_named(&0));
     }

@@ -44,14 +44,14 @@ pub(in crate::mesh) fn size_on_stream(request: &PeerRequest) -> Option<usize> {
 #[derive(Debug)]
 pub(super) struct PendingForward {
     pub(super) queued_at: Instant,
-    caller: oneshot::Sender<ProposerResult>,
+    reply_sender: oneshot::Sender<ProposerResult>,
     bytes: usize,
 }
 
 impl PendingForward {
     pub(super) fn complete(self, result: ProposerResult) {
         // The caller may have stopped waiting.
-        let _ = self.caller.send(result);
+        let _ = self.reply_sender.send(result);
     }
 }
 
@@ -75,7 +75,7 @@ impl PendingForwards {
         &mut self,
         request: proto::ProposeRequest,
         bytes: usize,
-        caller: oneshot::Sender<ProposerResult>,
+        reply_sender: oneshot::Sender<ProposerResult>,
         options: &Options,
     ) -> Result<u64, PeerError> {
         if self.by_id.len() >= options.proposals_in_flight_max
@@ -87,7 +87,7 @@ impl PendingForwards {
         let id = self.next_id;
         self.next_id += 1;
         self.bytes += bytes;
-        self.by_id.insert(id, PendingForward { queued_at: Instant::now(), caller, bytes });
+        self.by_id.insert(id, PendingForward { queued_at: Instant::now(), reply_sender, bytes });
         self.queue.push(bytes, proto::Forward { id, request: Some(request) });
         Ok(id)
     }

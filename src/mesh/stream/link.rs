@@ -19,13 +19,13 @@ use tonic::transport::Channel;
 use tonic::{Request, Status};
 
 use super::forwards::PROPOSALS_HEADER;
-use super::peer::{Attempt, MatchedReply, Outbox, Peer};
+use super::peer::{ConnectionAttempt, MatchedReply, Outbox, Peer};
 use super::pending::Lane;
 use crate::mesh::context::MeshContext;
 use crate::mesh::endpoint;
 use crate::mesh::pieces::{PIECES_HEADER, split_into_pieces};
-use crate::mesh::progress::Progress;
-use crate::mesh::wire::replica::{self, LastTopology};
+use crate::mesh::progress::ReceivedByteCounter;
+use crate::mesh::wire::replica::{self, TopologyCache};
 use crate::mesh::wire::{forward, proto, status};
 
 /// Maintains a link to the peer until the node is dropped.
@@ -65,7 +65,13 @@ pub(in crate::mesh) async fn maintain_link(peer: Arc<Peer>, shared: Arc<MeshCont
 }
 
 /// Logs a link failure. Only state changes are warnings, so that retries do not flood the log.
-fn log_failure(peer: &Peer, attempt: &Attempt, was_up: bool, failures: u32, error: &PeerError) {
+fn log_failure(
+    peer: &Peer,
+    attempt: &ConnectionAttempt,
+    was_up: bool,
+    failures: u32,
+    error: &PeerError,
+) {
     let node = peer.node;
     let address = &attempt.target.address;
     if was_up {
@@ -90,7 +96,7 @@ fn backoff(failures: u32, min: Duration, max: Duration, entropy: &dyn Entropy) -
 async fn run_link(
     peer: &Arc<Peer>,
     shared: &Arc<MeshContext>,
-    attempt: &Attempt,
+    attempt: &ConnectionAttempt,
 ) -> (bool, PeerError) {
     let cancel = CancellationToken::new();
     let _closes_connection = cancel.clone().drop_guard();
@@ -125,13 +131,14 @@ type ReplyStreamItem = Result<Option<proto::Replies>, Status>;
 async fn open_link(
     peer: &Arc<Peer>,
     shared: &Arc<MeshContext>,
-    attempt: &Attempt,
+    attempt: &ConnectionAttempt,
     cancel: CancellationToken,
 ) -> Result<impl Stream<Item = ReplyStreamItem> + use<>, PeerError> {
     let options = &shared.options;
     let target = &attempt.target;
     let endpoint = endpoint::endpoint(&target.address, options, &shared.spawn, cancel)?;
-    let connector = endpoint::connector(options, Some(target.instance), Progress::default());
+    let connector =
+        endpoint::connector(options, Some(target.instance), ReceivedByteCounter::default());
     let channel = endpoint.connect_with_connector(connector).await;
     let channel = channel.map_err(|error| setup_error(status::connection_error(&error)))?;
 
@@ -147,7 +154,7 @@ async fn open_link(
 async fn open_stream(
     peer: &Arc<Peer>,
     shared: &Arc<MeshContext>,
-    attempt: &Attempt,
+    attempt: &ConnectionAttempt,
     channel: Channel,
     link: &str,
     lane: Lane,
@@ -183,7 +190,7 @@ async fn open_stream(
     let greeting = replies.message().await.map_err(to_error)?.ok_or(PeerError::Unreachable)?;
     shared.admit_reply(greeting.header, Some(attempt.target.instance), sent_at)?;
 
-    let replies = shared.reassembler.join(replies).map(|message| message.map(Some));
+    let replies = shared.reassembler.reassemble(replies).map(|message| message.map(Some));
     Ok(replies.chain(stream::once(async { Ok(None) })).boxed())
 }
 
@@ -203,10 +210,10 @@ fn setup_error(error: PeerError) -> PeerError {
 async fn read_replies(
     peer: &Peer,
     shared: &MeshContext,
-    attempt: &Attempt,
+    attempt: &ConnectionAttempt,
     mut incoming: impl Stream<Item = ReplyStreamItem> + Unpin,
 ) -> PeerError {
-    let mut topologies = LastTopology::default();
+    let mut topologies = TopologyCache::default();
     let mut matched = Vec::new();
     let mut deadline = None;
 
@@ -277,7 +284,9 @@ fn complete_requests(
         if let Err(error) = &result {
             shared.metrics.record_failure(error);
         }
-        request.reply_to.send(result.map(|reply| shared.options.read_values.charge_reply(reply)));
+        request
+            .reply_to
+            .send(result.map(|reply| shared.options.read_values.reserve_for_reply(reply)));
     }
 }
 

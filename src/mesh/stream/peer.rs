@@ -37,7 +37,7 @@ pub(in crate::mesh) struct PeerAddress {
 /// One attempt to connect to a peer, and the link that results from it. Events from earlier
 /// attempts are ignored.
 #[derive(Clone, Debug)]
-pub(super) struct Attempt {
+pub(super) struct ConnectionAttempt {
     pub(super) number: u64,
     pub(super) target: PeerAddress,
 }
@@ -55,13 +55,13 @@ enum ConnectionState {
 
 #[derive(Debug)]
 struct PeerState {
-    pending: PendingRequests,
-    forwards: PendingForwards,
+    pending_requests: PendingRequests,
+    pending_forwards: PendingForwards,
     /// The connection attempt during which the peer agreed to receive proposals over the stream.
     /// The agreement is valid only for that connection.
-    proposals_attempt: Option<u64>,
+    attempt_accepting_proposals: Option<u64>,
     target: PeerAddress,
-    attempt: u64,
+    attempt_number: u64,
     connection: ConnectionState,
     /// One waker per outgoing stream, used to notify the stream of new requests.
     wakers: [Option<Waker>; 2],
@@ -69,7 +69,8 @@ struct PeerState {
 
 impl PeerState {
     fn accepts_proposals(&self) -> bool {
-        self.connection == ConnectionState::Up && self.proposals_attempt == Some(self.attempt)
+        self.connection == ConnectionState::Up
+            && self.attempt_accepting_proposals == Some(self.attempt_number)
     }
 }
 
@@ -99,7 +100,7 @@ impl Drop for ForwardGuard<'_> {
     fn drop(&mut self) {
         let Some(id) = self.id else { return };
         let mut state = self.peer.state.lock();
-        state.forwards.abandon(id);
+        state.pending_forwards.abandon(id);
         unlock_and_wake(state, Lane::Small);
     }
 }
@@ -116,17 +117,17 @@ impl Peer {
     pub(in crate::mesh) fn new(
         node: NodeNum,
         target: PeerAddress,
-        pending: PendingRequests,
+        pending_requests: PendingRequests,
     ) -> Self {
         let connected = metrics::gauge(MESH_CONNECTED, &[("peer", &node.to_string())]);
         connected.set(0.0);
 
         let state = PeerState {
-            pending,
-            forwards: PendingForwards::default(),
-            proposals_attempt: None,
+            pending_requests,
+            pending_forwards: PendingForwards::default(),
+            attempt_accepting_proposals: None,
             target,
-            attempt: 0,
+            attempt_number: 0,
             connection: ConnectionState::Connecting,
             wakers: [None, None],
         };
@@ -151,7 +152,7 @@ impl Peer {
         }
 
         let (lane, is_first) = state
-            .pending
+            .pending_requests
             .push(call, reply_to, now)
             .map_err(|reply_to| (reply_to, PeerError::Overloaded))?;
         if is_first {
@@ -189,7 +190,7 @@ impl Peer {
             if !state.accepts_proposals() {
                 return Err(PeerError::Unreachable);
             }
-            let id = state.forwards.push(request, bytes, caller, options)?;
+            let id = state.pending_forwards.push(request, bytes, caller, options)?;
             unlock_and_wake(state, Lane::Small);
             ForwardGuard { peer: self, id: Some(id) }
         };
@@ -205,22 +206,22 @@ impl Peer {
         result.try_recv().unwrap_or(Err(PeerError::TimedOut))
     }
 
-    pub(super) fn allow_proposals(&self, attempt: &Attempt) {
-        self.state.lock().proposals_attempt = Some(attempt.number);
+    pub(super) fn allow_proposals(&self, attempt: &ConnectionAttempt) {
+        self.state.lock().attempt_accepting_proposals = Some(attempt.number);
     }
 
     /// Removes and returns the proposal with this ID, or `None` if it is no longer pending.
     pub(super) fn take_pending_forward(&self, id: u64) -> Option<PendingForward> {
-        self.state.lock().forwards.remove(id)
+        self.state.lock().pending_forwards.remove(id)
     }
 
     /// Fails all pending proposals with `Unreachable`. Called when the peer closes its stream
     /// without reading them, so they are known not to have been executed.
-    pub(super) fn fail_unread_proposals(&self, attempt: &Attempt) {
+    pub(super) fn fail_unread_proposals(&self, attempt: &ConnectionAttempt) {
         let mut state = self.state.lock();
-        if state.attempt == attempt.number {
-            state.proposals_attempt = None;
-            state.forwards.fail_all(&PeerError::Unreachable);
+        if state.attempt_number == attempt.number {
+            state.attempt_accepting_proposals = None;
+            state.pending_forwards.fail_all(&PeerError::Unreachable);
         }
     }
 
@@ -235,29 +236,29 @@ impl Peer {
         }
 
         state.target = target;
-        state.attempt += 1;
+        state.attempt_number += 1;
         state.connection = ConnectionState::Connecting;
         self.target_changed.notify_one();
         self.connected_gauge.set(0.0);
 
-        state.forwards.fail_all(&PeerError::Lost);
-        state.pending.take_sent()
+        state.pending_forwards.fail_all(&PeerError::Lost);
+        state.pending_requests.take_sent()
     }
 
     pub(super) async fn target_changed(&self) {
         self.target_changed.notified().await;
     }
 
-    pub(super) fn current_attempt(&self) -> Attempt {
+    pub(super) fn current_attempt(&self) -> ConnectionAttempt {
         let mut state = self.state.lock();
-        state.attempt += 1;
-        Attempt { number: state.attempt, target: state.target.clone() }
+        state.attempt_number += 1;
+        ConnectionAttempt { number: state.attempt_number, target: state.target.clone() }
     }
 
     /// Allows requests to be sent. Called once both nodes have verified each other's identity.
-    pub(super) fn mark_up(&self, attempt: &Attempt) {
+    pub(super) fn mark_up(&self, attempt: &ConnectionAttempt) {
         let mut state = self.state.lock();
-        if state.attempt == attempt.number {
+        if state.attempt_number == attempt.number {
             state.connection = ConnectionState::Up;
             self.connected_gauge.set(1.0);
             let wakers = std::mem::take(&mut state.wakers);
@@ -268,41 +269,41 @@ impl Peer {
 
     /// Stops sending, because the connection could not be opened or is closing. Returns the
     /// requests that were still queued.
-    pub(super) fn close(&self, attempt: &Attempt, error: &PeerError) -> Vec<ReplyTo> {
+    pub(super) fn close(&self, attempt: &ConnectionAttempt, error: &PeerError) -> Vec<ReplyTo> {
         let mut state = self.state.lock();
-        if state.attempt != attempt.number {
+        if state.attempt_number != attempt.number {
             return Vec::new();
         }
 
         state.connection = ConnectionState::Down(error.clone());
         self.connected_gauge.set(0.0);
-        state.forwards.fail_queued();
-        state.pending.take_queued()
+        state.pending_forwards.fail_queued();
+        state.pending_requests.take_queued()
     }
 
     /// Cleans up after a lost link. Removes and returns the requests that were awaiting a reply,
     /// and fails the proposals that were already sent with `Lost`.
-    pub(super) fn take_sent_requests(&self, attempt: &Attempt) -> Vec<ReplyTo> {
+    pub(super) fn take_sent_requests(&self, attempt: &ConnectionAttempt) -> Vec<ReplyTo> {
         let mut state = self.state.lock();
-        if state.attempt != attempt.number {
+        if state.attempt_number != attempt.number {
             return Vec::new();
         }
-        state.forwards.fail_all(&PeerError::Lost);
-        state.pending.take_sent()
+        state.pending_forwards.fail_all(&PeerError::Lost);
+        state.pending_requests.take_sent()
     }
 
     /// Returns the requests whose deadline has passed, and whether the link is up.
     pub(in crate::mesh) fn take_overdue(&self, now: Instant) -> (OverdueRequests, bool) {
         let mut state = self.state.lock();
         let is_up = state.connection == ConnectionState::Up;
-        (state.pending.take_overdue(now), is_up)
+        (state.pending_requests.take_overdue(now), is_up)
     }
 
     /// Pairs each reply with its pending request.
     pub(super) fn match_requests(&self, replies: &mut [MatchedReply]) {
         let mut state = self.state.lock();
         for reply in replies {
-            reply.request = state.pending.take_by_id(reply.id);
+            reply.request = state.pending_requests.take_by_id(reply.id);
         }
     }
 
@@ -310,17 +311,17 @@ impl Peer {
     fn poll_message(
         &self,
         idle_yield: &mut IdleYield,
-        attempt: &Attempt,
+        attempt: &ConnectionAttempt,
         lane: Lane,
         context: &Context<'_>,
     ) -> Poll<Option<proto::Requests>> {
         let mut state = self.state.lock();
-        if state.attempt != attempt.number {
+        if state.attempt_number != attempt.number {
             return Poll::Ready(None);
         }
 
-        let has_forwards = lane == Lane::Small && state.forwards.has_queued();
-        let has_queued = has_forwards || state.pending.has_queued(lane);
+        let has_forwards = lane == Lane::Small && state.pending_forwards.has_queued();
+        let has_queued = has_forwards || state.pending_requests.has_queued(lane);
         if state.connection != ConnectionState::Up || !has_queued {
             idle_yield.on_idle();
             state.wakers[lane.index()] = Some(context.waker().clone());
@@ -331,10 +332,10 @@ impl Peer {
             return Poll::Pending;
         }
 
-        let requests = state.pending.take_batch(lane, wire::replica::write_request);
+        let requests = state.pending_requests.take_batch(lane, wire::replica::write_request);
         let mut message = proto::Requests { requests, ..Default::default() };
         if has_forwards {
-            state.forwards.fill_message(&mut message);
+            state.pending_forwards.fill_message(&mut message);
         }
         Poll::Ready(Some(message))
     }
@@ -358,17 +359,17 @@ pub(super) struct MatchedReply {
 /// through the scheduler.
 #[derive(Debug, Default)]
 pub(super) struct IdleYield {
-    yielded: bool,
+    has_yielded: bool,
 }
 
 impl IdleYield {
     pub(super) fn on_idle(&mut self) {
-        self.yielded = false;
+        self.has_yielded = false;
     }
 
     /// Whether the stream should yield, so that other ready tasks can queue their requests.
     pub(super) fn should_yield(&mut self) -> bool {
-        !std::mem::replace(&mut self.yielded, true)
+        !std::mem::replace(&mut self.has_yielded, true)
     }
 }
 
@@ -377,8 +378,8 @@ impl IdleYield {
 /// identifies this node.
 pub(super) struct Outbox {
     peer: Arc<Peer>,
-    shared: Arc<MeshContext>,
-    attempt: Attempt,
+    context: Arc<MeshContext>,
+    attempt: ConnectionAttempt,
     lane: Lane,
     greeting_sent: bool,
     idle_yield: IdleYield,
@@ -387,11 +388,18 @@ pub(super) struct Outbox {
 impl Outbox {
     pub(super) fn new(
         peer: Arc<Peer>,
-        shared: Arc<MeshContext>,
-        attempt: Attempt,
+        context: Arc<MeshContext>,
+        attempt: ConnectionAttempt,
         lane: Lane,
     ) -> Self {
-        Self { peer, shared, attempt, lane, greeting_sent: false, idle_yield: IdleYield::default() }
+        Self {
+            peer,
+            context,
+            attempt,
+            lane,
+            greeting_sent: false,
+            idle_yield: IdleYield::default(),
+        }
     }
 }
 
@@ -406,7 +414,7 @@ impl Stream for Outbox {
                 Poll::Ready(None) => return Poll::Ready(None),
                 Poll::Ready(Some(message)) => {
                     if !message.requests.is_empty() {
-                        this.shared.metrics.record_batch(message.requests.len());
+                        this.context.metrics.record_batch(message.requests.len());
                     }
                     message
                 }
@@ -417,10 +425,10 @@ impl Stream for Outbox {
         };
 
         // The handler is gone once the node has been dropped, so close the stream.
-        let Some(handler) = this.shared.handler() else { return Poll::Ready(None) };
+        let Some(handler) = this.context.handler() else { return Poll::Ready(None) };
         let recipient = Some(this.attempt.target.instance);
         message.header = Some(wire::write_header(&handler.header(recipient), recipient));
-        this.shared.metrics.record_sent(&message);
+        this.context.metrics.record_sent(&message);
         Poll::Ready(Some(message))
     }
 }

@@ -80,7 +80,7 @@ pub(in crate::mesh) struct PendingRequests {
     bytes: [usize; 2],
     bytes_max: usize,
     request_timeout: Duration,
-    sent: SentRequests,
+    sent_requests: SentRequests,
 }
 
 impl PendingRequests {
@@ -92,7 +92,7 @@ impl PendingRequests {
             bytes: [0; 2],
             bytes_max,
             request_timeout,
-            sent: SentRequests::default(),
+            sent_requests: SentRequests::default(),
         }
     }
 
@@ -106,8 +106,8 @@ impl PendingRequests {
         reply_to: ReplyTo,
         now: Instant,
     ) -> Result<(Lane, bool), ReplyTo> {
-        let MessageSize { content, bytes } = message_size::call_size(&call);
-        let lane = Lane::for_size(content);
+        let MessageSize { content_bytes, bytes } = message_size::call_size(&call);
+        let lane = Lane::for_size(content_bytes);
         let used_bytes = self.bytes[lane.index()];
         if used_bytes > 0 && used_bytes + bytes > self.bytes_max {
             return Err(reply_to);
@@ -147,14 +147,14 @@ impl PendingRequests {
         let message = self.queues[lane.index()].drain_batch();
         let mut out = Vec::with_capacity(message.len());
         for (_, (call, request)) in message {
-            out.push(encode(self.sent.insert(request), call));
+            out.push(encode(self.sent_requests.insert(request), call));
         }
         out
     }
 
     /// Removes and returns the sent request with this ID, or `None` if it is no longer pending.
     pub(in crate::mesh) fn take_by_id(&mut self, id: u64) -> Option<PendingRequest> {
-        let request = self.sent.remove(id)?;
+        let request = self.sent_requests.remove(id)?;
         self.bytes[request.lane.index()] -= request.bytes;
         Some(request)
     }
@@ -170,7 +170,7 @@ impl PendingRequests {
             }
         }
 
-        for request in self.sent.take(|request| request.deadline <= now) {
+        for request in self.sent_requests.remove_matching(|request| request.deadline <= now) {
             self.bytes[request.lane.index()] -= request.bytes;
             overdue.sent.push(request.reply_to);
         }
@@ -180,7 +180,7 @@ impl PendingRequests {
     /// Removes and returns all sent requests. Called when the link is lost.
     pub(in crate::mesh) fn take_sent(&mut self) -> Vec<ReplyTo> {
         let mut out = Vec::new();
-        for request in self.sent.take(|_| true) {
+        for request in self.sent_requests.remove_matching(|_| true) {
             self.bytes[request.lane.index()] -= request.bytes;
             out.push(request.reply_to);
         }
@@ -218,21 +218,24 @@ impl SentRequests {
     fn remove(&mut self, id: u64) -> Option<PendingRequest> {
         let index = usize::try_from(id.checked_sub(self.first_id)?).ok()?;
         let request = self.slots.get_mut(index)?.take();
-        self.trim();
+        self.trim_completed();
         request
     }
 
-    fn take(&mut self, mut predicate: impl FnMut(&PendingRequest) -> bool) -> Vec<PendingRequest> {
+    fn remove_matching(
+        &mut self,
+        mut predicate: impl FnMut(&PendingRequest) -> bool,
+    ) -> Vec<PendingRequest> {
         let out = self
             .slots
             .iter_mut()
             .filter_map(|slot| slot.take_if(|request| predicate(request)))
             .collect();
-        self.trim();
+        self.trim_completed();
         out
     }
 
-    fn trim(&mut self) {
+    fn trim_completed(&mut self) {
         while let Some(None) = self.slots.front() {
             self.slots.pop_front();
             self.first_id += 1;

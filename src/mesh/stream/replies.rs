@@ -25,7 +25,7 @@ use super::reply_queues::StreamAction;
 use super::verdicts::ServedProposals;
 use crate::mesh::accept::CertifiedInstance;
 use crate::mesh::metrics::Metrics;
-use crate::mesh::wire::replica::{self, LastTopology};
+use crate::mesh::wire::replica::{self, TopologyCache};
 use crate::mesh::wire::{self, proto, status};
 
 /// The server side of one stream. Whenever HTTP/2 polls for replies, the stream also reads
@@ -37,7 +37,7 @@ pub(in crate::mesh) struct ServedStream {
     pub(in crate::mesh) handler: Arc<dyn PeerHandler>,
     pub(in crate::mesh) metrics: Arc<Metrics>,
     /// Resolves when the server shuts down.
-    pub(in crate::mesh) stop: Pin<Box<WaitForCancellationFutureOwned>>,
+    pub(in crate::mesh) shutdown: Pin<Box<WaitForCancellationFutureOwned>>,
     pub(in crate::mesh) state: StreamState,
     pub(in crate::mesh) proposals: ServedProposals,
 }
@@ -50,7 +50,7 @@ pub(in crate::mesh) struct StreamState {
     owes_greeting: bool,
     is_draining: bool,
     idle_yield: IdleYield,
-    topology_cache: LastTopology,
+    topology_cache: TopologyCache,
 }
 
 impl ServedStream {
@@ -127,7 +127,7 @@ impl Stream for ServedStream {
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = &mut *self;
-        this.state.is_draining |= this.stop.as_mut().poll(context).is_ready();
+        this.state.is_draining |= this.shutdown.as_mut().poll(context).is_ready();
 
         loop {
             if std::mem::take(&mut this.state.owes_greeting) {
@@ -140,12 +140,12 @@ impl Stream for ServedStream {
                 &mut this.state.idle_yield,
                 context,
             ) {
-                StreamAction::Batch(results) => {
+                StreamAction::SendBatch(results) => {
                     this.proposals.poll_running(context);
                     return Poll::Ready(Some(Ok(this.build_message(results))));
                 }
                 StreamAction::Yield => return Poll::Pending,
-                StreamAction::Full => break,
+                StreamAction::PauseReading => break,
                 StreamAction::Empty { idle: true }
                     if this.state.is_draining && this.proposals.is_idle() =>
                 {

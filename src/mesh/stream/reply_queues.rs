@@ -16,7 +16,7 @@ use crate::mesh::message_size::{self, MessageSize};
 #[derive(Debug)]
 pub(super) struct ReplyQueues {
     state: Mutex<ReplyQueuesState>,
-    bounds: BufferLimits,
+    limits: BufferLimits,
 }
 
 /// Limits on the requests and replies that this node buffers for one link.
@@ -38,7 +38,7 @@ struct ReplyQueuesState {
 #[derive(Debug, Default)]
 struct LaneState {
     /// Whether there is an open stream that sends this lane's replies.
-    attached: bool,
+    has_stream: bool,
     /// Whether the stream has stopped reading requests and is only waiting to send its remaining
     /// replies.
     is_draining: bool,
@@ -47,15 +47,15 @@ struct LaneState {
 }
 
 impl ReplyQueues {
-    pub(super) fn new(bounds: BufferLimits) -> Self {
-        Self { state: Mutex::default(), bounds }
+    pub(super) fn new(limits: BufferLimits) -> Self {
+        Self { state: Mutex::default(), limits }
     }
 
     /// Registers a stream to send the replies for `lane`. Returns false if one is already
     /// registered.
     pub(super) fn attach(&self, lane: Lane) -> bool {
         let lane = &mut self.state.lock().lanes[lane.index()];
-        !std::mem::replace(&mut lane.attached, true)
+        !std::mem::replace(&mut lane.has_stream, true)
     }
 
     /// Detaches a lane's stream and drops its queued replies. Returns whether it was the link's
@@ -63,7 +63,7 @@ impl ReplyQueues {
     pub(super) fn detach(&self, lane: Lane) -> bool {
         let mut state = self.state.lock();
         let removed = std::mem::take(&mut state.lanes[lane.index()]);
-        let is_last = state.lanes.iter().all(|lane| !lane.attached);
+        let is_last = state.lanes.iter().all(|lane| !lane.has_stream);
         drop(state);
         drop(removed);
         is_last
@@ -84,14 +84,18 @@ impl ReplyQueues {
     ) -> StreamAction {
         let mut state = self.state.lock();
         let idle = state.in_flight == 0;
-        let was_full = state.is_full(&self.bounds);
+        let was_full = state.is_full(&self.limits);
         let lane_state = &mut state.lanes[lane.index()];
         lane_state.is_draining = is_draining;
 
         if lane_state.queue.is_empty() {
             idle_yield.on_idle();
             lane_state.waker = Some(context.waker().clone());
-            return if was_full { StreamAction::Full } else { StreamAction::Empty { idle } };
+            return if was_full {
+                StreamAction::PauseReading
+            } else {
+                StreamAction::Empty { idle }
+            };
         }
         if idle_yield.should_yield() {
             context.waker().wake_by_ref();
@@ -99,7 +103,7 @@ impl ReplyQueues {
         }
 
         let batch = lane_state.queue.drain_batch().map(|(_, item)| item).collect();
-        if was_full && !state.is_full(&self.bounds) {
+        if was_full && !state.is_full(&self.limits) {
             // Wake the link's other stream, which may now be able to resume reading.
             let waker = state.lanes[lane.other().index()].waker.take();
             drop(state);
@@ -107,7 +111,7 @@ impl ReplyQueues {
                 waker.wake();
             }
         }
-        StreamAction::Batch(batch)
+        StreamAction::SendBatch(batch)
     }
 }
 
@@ -120,7 +124,7 @@ impl ReplyQueuesState {
 
 #[derive(Debug)]
 pub(super) enum StreamAction {
-    Batch(Vec<(u64, ReplicaResult)>),
+    SendBatch(Vec<(u64, ReplicaResult)>),
     /// Replies are queued, but the stream should yield to other tasks first, so that the batch can
     /// grow.
     Yield,
@@ -129,24 +133,24 @@ pub(super) enum StreamAction {
         idle: bool,
     },
     /// Too many requests or replies are buffered, so the stream must stop reading requests.
-    Full,
+    PauseReading,
 }
 
 impl Inbox for ReplyQueues {
     fn deliver(&self, tag: u64, result: ReplicaResult) {
-        let MessageSize { content, bytes } = message_size::reply_size(&result);
+        let MessageSize { content_bytes, bytes } = message_size::reply_size(&result);
         let mut state = self.state.lock();
-        let was_full = state.is_full(&self.bounds);
+        let was_full = state.is_full(&self.limits);
         state.in_flight -= 1;
 
-        let mut lane = Lane::for_size(content);
-        if !state.lanes[lane.index()].attached {
+        let mut lane = Lane::for_size(content_bytes);
+        if !state.lanes[lane.index()].has_stream {
             lane = lane.other();
         }
 
         let mut wakers = [None, None];
         let target = &mut state.lanes[lane.index()];
-        if target.attached {
+        if target.has_stream {
             target.queue.push(bytes, (tag, result));
             wakers[lane.index()] = target.waker.take();
         }
@@ -194,7 +198,7 @@ mod tests {
 
     fn batch(replies: &ReplyQueues, lane: Lane) -> Vec<u64> {
         match next(replies, lane) {
-            StreamAction::Batch(batch) => batch.into_iter().map(|(id, _)| id).collect(),
+            StreamAction::SendBatch(batch) => batch.into_iter().map(|(id, _)| id).collect(),
             other => panic!("{other:?}"),
         }
     }
@@ -222,7 +226,7 @@ mod tests {
         replies.add_in_flight(BOUNDS.in_flight_max);
         for lane in Lane::BOTH {
             replies.attach(lane);
-            assert!(matches!(next(&replies, lane), StreamAction::Full));
+            assert!(matches!(next(&replies, lane), StreamAction::PauseReading));
         }
 
         replies.deliver(1, value(SMALL_VALUE_BYTES_MAX + 1));
@@ -236,10 +240,10 @@ mod tests {
         let replies = ReplyQueues::new(BOUNDS);
         assert!(Lane::BOTH.into_iter().all(|lane| replies.attach(lane)));
         replies.add_in_flight(2);
-        assert!(matches!(next(&replies, Lane::Small), StreamAction::Full));
+        assert!(matches!(next(&replies, Lane::Small), StreamAction::PauseReading));
 
         replies.deliver(1, value(BOUNDS.bytes_max));
-        assert!(matches!(next(&replies, Lane::Small), StreamAction::Full), "by bytes");
+        assert!(matches!(next(&replies, Lane::Small), StreamAction::PauseReading), "by bytes");
         assert_eq!(batch(&replies, Lane::Large), [1]);
         assert!(matches!(next(&replies, Lane::Small), StreamAction::Empty { idle: false }));
 

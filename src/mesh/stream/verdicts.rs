@@ -25,8 +25,8 @@ type RunningProposal = Join<Ready<u64>, Abortable<BoxFuture<'static, ProposerRes
 #[derive(Default)]
 pub(in crate::mesh) struct ServedProposals {
     count_max: usize,
-    queued: Vec<(u64, Header, PeerRequest)>,
-    running: FuturesUnordered<RunningProposal>,
+    queued_proposals: Vec<(u64, Header, PeerRequest)>,
+    running_proposals: FuturesUnordered<RunningProposal>,
     abort_handles: BTreeMap<u64, AbortHandle>,
     verdicts: Vec<proto::Forwarded>,
 }
@@ -40,10 +40,11 @@ impl ServedProposals {
     /// called.
     pub(super) fn receive(&mut self, from: &Header, proposals: Vec<proto::Forward>) {
         for proto::Forward { id, request } in proposals {
-            let has_capacity = self.queued.len() + self.running.len() < self.count_max;
+            let has_capacity =
+                self.queued_proposals.len() + self.running_proposals.len() < self.count_max;
             match forward::read_request(request) {
                 Ok(request) if has_capacity && size_on_stream(&request).is_some() => {
-                    self.queued.push((id, *from, request));
+                    self.queued_proposals.push((id, *from, request));
                 }
                 Ok(_) => self.verdicts.push(forward::write_reply(id, Err(PeerError::Overloaded))),
                 Err(malformed) => {
@@ -58,26 +59,27 @@ impl ServedProposals {
         for id in ids {
             match self.abort_handles.remove(id) {
                 Some(handle) => handle.abort(),
-                None => self.queued.retain(|(queued, ..)| queued != id),
+                None => self.queued_proposals.retain(|(queued, ..)| queued != id),
             }
         }
     }
 
     /// Passes the received proposals to the handler.
     pub(super) fn start(&mut self, handler: &Arc<dyn PeerHandler>) {
-        for (id, from, request) in self.queued.drain(..) {
+        for (id, from, request) in self.queued_proposals.drain(..) {
             let (handle, registration) = AbortHandle::new_pair();
             let work = Arc::clone(handler).handle(from, request);
             self.abort_handles.insert(id, handle);
-            self.running.push(join(ready(id), Abortable::new(work, registration)));
+            self.running_proposals.push(join(ready(id), Abortable::new(work, registration)));
         }
     }
 
     /// Polls the running proposals until none is ready, or until their results fill a message.
     pub(super) fn poll_running(&mut self, context: &mut Context<'_>) {
         let mut bytes = 0;
-        while bytes < MESH_MESSAGE_BYTES_MAX && !self.running.is_empty() {
-            let Poll::Ready(Some((id, result))) = self.running.poll_next_unpin(context) else {
+        while bytes < MESH_MESSAGE_BYTES_MAX && !self.running_proposals.is_empty() {
+            let Poll::Ready(Some((id, result))) = self.running_proposals.poll_next_unpin(context)
+            else {
                 return;
             };
             self.abort_handles.remove(&id);
@@ -96,7 +98,9 @@ impl ServedProposals {
     }
 
     pub(super) fn is_idle(&self) -> bool {
-        self.queued.is_empty() && self.running.is_empty() && self.verdicts.is_empty()
+        self.queued_proposals.is_empty()
+            && self.running_proposals.is_empty()
+            && self.verdicts.is_empty()
     }
 
     /// Stops accepting proposals. Returns whether they were being accepted before.

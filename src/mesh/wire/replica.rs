@@ -152,7 +152,7 @@ oneof!(reply::Reply = ReplicaResult {
 pub(in crate::mesh) fn write_reply(
     id: u64,
     result: ReplicaResult,
-    topologies: &mut LastTopology,
+    topologies: &mut TopologyCache,
 ) -> proto::Reply {
     let reply = match result {
         Ok(ReplicaReply::WrongEpoch { topology }) => {
@@ -167,7 +167,7 @@ pub(in crate::mesh) fn write_reply(
 /// have been executed.
 pub(in crate::mesh) fn read_reply(
     reply: Option<reply::Reply>,
-    topologies: &mut LastTopology,
+    topologies: &mut TopologyCache,
 ) -> ReplicaResult {
     let result = match reply {
         Some(reply::Reply::WrongEpoch(json)) => {
@@ -250,9 +250,9 @@ impl WireValue<proto::Failed> for PeerError {
 /// Caches the most recently converted topology. After an epoch change, every pending request is
 /// answered with the same topology, so this avoids converting its JSON over and over.
 #[derive(Debug, Default)]
-pub(in crate::mesh) struct LastTopology(Option<(Bytes, Arc<Topology>)>);
+pub(in crate::mesh) struct TopologyCache(Option<(Bytes, Arc<Topology>)>);
 
-impl LastTopology {
+impl TopologyCache {
     fn encode(&mut self, topology: &Arc<Topology>) -> Bytes {
         match &self.0 {
             Some((json, last)) if Arc::ptr_eq(last, topology) => json.clone(),

@@ -194,7 +194,7 @@ impl AccessTokens {
     async fn sync_with(&self, node: NodeNum, timeout: Duration) -> Result<bool, PeerError> {
         let digest = self.state.lock().list.digest();
         let request = PeerRequest::Access { digest, list: Bytes::new(), partial: false };
-        let (list, is_reliable) = match self.call(node, request, timeout).await {
+        let (list, is_reliable) = match self.exchange_with_member(node, request, timeout).await {
             // Release 0.1.0 does not support this request, but it has no revocations either.
             Err(PeerError::Protocol(_)) if self.may_have_old_members() => return Ok(true),
             reply => reply?,
@@ -254,13 +254,13 @@ impl AccessTokens {
     /// (see [`Self::has_all_own_revocations`]).
     async fn send(&self, node: NodeNum, list: Bytes) -> Result<bool, PeerError> {
         let request = PeerRequest::Access { digest: 0, list, partial: true };
-        let (list, is_reliable) = self.call(node, request, REPLY_TIMEOUT).await?;
+        let (list, is_reliable) = self.exchange_with_member(node, request, REPLY_TIMEOUT).await?;
         self.merge(AccessEntries::decode(&list).map_err(PeerError::Protocol)?);
         Ok(is_reliable)
     }
 
     /// Returns the encoded entries in a member's reply, and whether its list is reliable.
-    async fn call(
+    async fn exchange_with_member(
         &self,
         node: NodeNum,
         request: PeerRequest,

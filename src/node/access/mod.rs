@@ -28,16 +28,19 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Why a token could not be created or revoked.
 #[derive(Debug, thiserror::Error)]
 pub enum AccessError {
+    /// The token list has reached its size limit.
     #[error("{0}")]
     Full(String),
     #[error("the node has not joined its cluster yet")]
     NotReady,
     #[error("no token with this id was found on any member that replied")]
-    Unknown,
+    UnknownToken,
+    /// The token with which the client authenticated is no longer valid.
     #[error("the client's token {0}")]
     Creator(TokenRejection),
     #[error("too few members replied to confirm that the client's token has not been revoked")]
-    Unconfirmed,
+    CreatorUnconfirmed,
+    /// No member stored the new token.
     #[error("the new token could not be stored on any member")]
     NotListed(Acknowledgements),
     #[error(
@@ -78,7 +81,7 @@ pub struct AccessTokens {
     /// Serializes saves, so that an older entry cannot overwrite a newer one on disk.
     save_lock: tokio::sync::Mutex<()>,
     /// Notified whenever the list changes.
-    changed: watch::Sender<()>,
+    list_changed: watch::Sender<()>,
 }
 
 impl AccessTokens {
@@ -87,7 +90,7 @@ impl AccessTokens {
             parts: parts.clone(),
             state: Mutex::new(AccessState { list, ..AccessState::default() }),
             save_lock: tokio::sync::Mutex::default(),
-            changed: watch::Sender::new(()),
+            list_changed: watch::Sender::new(()),
         })
     }
 
@@ -110,7 +113,7 @@ impl AccessTokens {
 
     /// Waits until a token is no longer accepted, and returns the reason.
     pub async fn wait_until_invalid(&self, token: &AccessToken) -> TokenRejection {
-        let mut changed = self.changed.subscribe();
+        let mut changed = self.list_changed.subscribe();
         loop {
             if let Err(rejection) = self.check(token) {
                 return rejection;
@@ -217,7 +220,7 @@ impl AccessTokens {
         self.check(creator).map_err(AccessError::Creator)?;
         let is_confirmed =
             self.satisfies_quorum_rule(quorum::has_every_revocation, &informed.replies);
-        if is_confirmed { Ok(()) } else { Err(AccessError::Unconfirmed) }
+        if is_confirmed { Ok(()) } else { Err(AccessError::CreatorUnconfirmed) }
     }
 
     /// Revokes a token. `token` is `Some` if the client sent the whole token rather than just its
@@ -237,7 +240,7 @@ impl AccessTokens {
             self.sync_with_all().await;
         }
         if is_unknown() {
-            return Err(AccessError::Unknown);
+            return Err(AccessError::UnknownToken);
         }
 
         self.merge(AccessEntries([(id.clone(), ListedToken { token, revoked: true })].into()));
@@ -257,7 +260,7 @@ impl AccessTokens {
         let changed = state.list.merge(entries);
         if !changed.is_empty() {
             state.unsaved_ids.extend(changed);
-            self.changed.send_replace(());
+            self.list_changed.send_replace(());
         }
     }
 

@@ -54,10 +54,10 @@ impl NodeClock {
         }
 
         // Tick a copy, so that the clock is unchanged if the timestamp cannot be issued.
-        let mut clock = state.hybrid;
+        let mut clock = state.hybrid_clock;
         clock.observe(above);
         let timestamp = clock.tick(earliest_ms(&mut state, wall_ms));
-        if state.closed {
+        if state.is_closed {
             return None;
         }
 
@@ -101,7 +101,7 @@ impl NodeClock {
             }
             {
                 let mut state = self.state.lock();
-                if state.closed || self.is_too_far_ahead(above, &mut state) {
+                if state.is_closed || self.is_too_far_ahead(above, &mut state) {
                     return None;
                 }
             }
@@ -190,11 +190,11 @@ impl NodeClock {
     /// Returns how far to extend the reservation, if it must be extended now.
     fn next_reservation(&self) -> Option<Hlc> {
         let mut state = self.state.lock();
-        if state.closed {
+        if state.is_closed {
             return None;
         }
 
-        let last = state.hybrid.now(0);
+        let last = state.hybrid_clock.now(0);
         let needed_ms = last.max(state.highest_requested).ms();
         // Use the wall clock only if peers have confirmed it. The hybrid clock resumes from the
         // reservation after a restart, so a wrong time saved here would persist.

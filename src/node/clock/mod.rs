@@ -58,7 +58,7 @@ metrics::table! {
 
 /// The clocks of a node, shared by all its drivers.
 pub struct NodeClock {
-    wall: Arc<dyn Clock>,
+    wall_clock: Arc<dyn Clock>,
     /// Provides the current members, whose clocks make up the median.
     routing: Arc<Routing>,
     skew_max_ms: u64,
@@ -74,7 +74,7 @@ pub struct NodeClock {
 }
 
 struct ClockState {
-    hybrid: HybridClock,
+    hybrid_clock: HybridClock,
     median_clock: MedianClock,
     /// A history of the hybrid clock, with one reading per second. Readings are recorded only while
     /// the hybrid clock is ahead of the median clock.
@@ -91,7 +91,7 @@ struct ClockState {
     /// Number of failed attempts to extend the reservation.
     reservation_failures: u64,
     /// Whether the clock has stopped issuing timestamps.
-    closed: bool,
+    is_closed: bool,
 }
 
 /// A snapshot of the node's clocks.
@@ -122,17 +122,17 @@ impl NodeClock {
     /// [`Self::maintain_reservation`] runs.
     pub fn with_routing(
         routing: Arc<Routing>,
-        wall: Arc<dyn Clock>,
+        wall_clock: Arc<dyn Clock>,
         skew_max: Duration,
         reserved: Hlc,
     ) -> Arc<Self> {
         Arc::new(Self {
-            wall,
+            wall_clock,
             routing,
             skew_max_ms: u64::try_from(skew_max.as_millis()).unwrap_or(u64::MAX),
             started_at: Instant::now(),
             state: Mutex::new(ClockState {
-                hybrid: HybridClock::starting_above(reserved),
+                hybrid_clock: HybridClock::starting_above(reserved),
                 median_clock: MedianClock::default(),
                 timeline: Timeline::default(),
                 epoch: Epoch::default(),
@@ -140,7 +140,7 @@ impl NodeClock {
                 last_issued_at: None,
                 highest_requested: Hlc::ZERO,
                 reservation_failures: 0,
-                closed: false,
+                is_closed: false,
             }),
             skew_seconds: metrics::gauge(CLOCK_SKEW, &[]),
             extension_needed: Notify::new(),
@@ -158,7 +158,7 @@ impl NodeClock {
 
     /// Returns the wall clock, in milliseconds since the Unix epoch.
     pub fn wall_ms(&self) -> u64 {
-        self.wall.wall_ms()
+        self.wall_clock.wall_ms()
     }
 
     pub fn skew_max_ms(&self) -> u64 {
@@ -170,12 +170,12 @@ impl NodeClock {
     pub fn now(&self) -> Hlc {
         let mut state = self.state.lock();
         let wall_ms = self.confirmed_wall_ms(&mut state);
-        state.hybrid.now(wall_ms)
+        state.hybrid_clock.now(wall_ms)
     }
 
     /// Returns the greatest timestamp that was issued or seen.
     pub fn last(&self) -> Hlc {
-        self.state.lock().hybrid.now(0)
+        self.state.lock().hybrid_clock.now(0)
     }
 
     /// Returns the wall clock's time if a majority of the members' clocks confirm it, and zero
@@ -209,11 +209,11 @@ impl NodeClock {
     /// Advances the hybrid clock to at least `to`. If that leaves it ahead of the median clock, its
     /// value is recorded for `timestamp_at`.
     fn advance(&self, state: &mut ClockState, to: Hlc, wall_ms: u64) {
-        state.hybrid.observe(to);
+        state.hybrid_clock.observe(to);
 
         let now_ms = self.monotonic_ms();
         let median_time = self.member_clocks(state).time(wall_ms, now_ms);
-        let last = state.hybrid.now(0);
+        let last = state.hybrid_clock.now(0);
         let second = median_time.later.ms() / 1000;
         // With too few clock samples, `second` could be arbitrarily wrong.
         if last.ms() / 1000 > second && self.confirms(state, wall_ms, now_ms) {
@@ -236,7 +236,7 @@ impl NodeClock {
         let member_clocks = self.member_clocks(state);
         let middle = member_clocks.time(wall_ms, now_ms);
         let median = member_clocks.median(wall_ms, now_ms);
-        ClockReading { middle, latest: state.hybrid.now(median.later().ms()) }
+        ClockReading { middle, latest: state.hybrid_clock.now(median.later().ms()) }
     }
 
     fn median(&self, state: &mut ClockState, wall_ms: u64) -> Median {
@@ -254,7 +254,7 @@ impl NodeClock {
             // `loss.base`. Advance the clock past that version, so that later unconditional writes
             // still get higher versions.
             for loss in &topology.data_losses {
-                state.hybrid.observe(loss.base.hlc);
+                state.hybrid_clock.observe(loss.base.hlc);
             }
 
             let members = topology.members.iter().map(|member| member.node).collect();
@@ -266,7 +266,7 @@ impl NodeClock {
     /// Whether another node's timestamp is too far ahead to be accepted.
     fn is_too_far_ahead(&self, timestamp: Hlc, state: &mut ClockState) -> bool {
         // Most timestamps are not ahead at all, so avoid computing the median for them.
-        timestamp > state.hybrid.now(0)
+        timestamp > state.hybrid_clock.now(0)
             && excessive_skew_ms(timestamp, self.reading(state).latest.ms(), self.skew_max_ms)
                 .is_some()
     }
@@ -274,7 +274,7 @@ impl NodeClock {
     /// Advances the hybrid clock to another node's timestamp, unless it is too far ahead.
     pub fn observe(&self, seen: Hlc) {
         let mut state = self.state.lock();
-        if seen > state.hybrid.now(0) && !self.is_too_far_ahead(seen, &mut state) {
+        if seen > state.hybrid_clock.now(0) && !self.is_too_far_ahead(seen, &mut state) {
             self.advance(&mut state, seen, self.wall_ms());
         }
     }
@@ -282,7 +282,7 @@ impl NodeClock {
     /// Catches up with a peer's hybrid clock, provided that the peer's wall clock is correct.
     pub fn follow_peer_clock(&self, hlc: Hlc, wall_ms: u64) {
         let mut state = self.state.lock();
-        if hlc <= state.hybrid.now(0) || hlc.ms() > WALL_MS_CEILING {
+        if hlc <= state.hybrid_clock.now(0) || hlc.ms() > WALL_MS_CEILING {
             return;
         }
 
@@ -300,8 +300,8 @@ impl NodeClock {
     /// Stops issuing timestamps for a clean shutdown. Returns the greatest one issued or seen.
     pub fn close(&self) -> Hlc {
         let mut state = self.state.lock();
-        state.closed = true;
-        let last = state.hybrid.now(0);
+        state.is_closed = true;
+        let last = state.hybrid_clock.now(0);
         drop(state);
         self.extension_finished.notify_waiters();
         last
@@ -373,7 +373,7 @@ impl NodeClock {
     pub fn hybrid_ahead_ms(&self) -> Option<u64> {
         let mut state = self.state.lock();
         let median = self.median(&mut state, self.wall_ms());
-        excessive_skew_ms(state.hybrid.now(0), median.later().ms(), self.skew_max_ms)
+        excessive_skew_ms(state.hybrid_clock.now(0), median.later().ms(), self.skew_max_ms)
     }
 
     /// Returns the members whose clocks need to be sampled. The list is usually empty, and may

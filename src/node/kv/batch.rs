@@ -49,7 +49,9 @@ impl BatchOperation {
 /// The result of an operation that succeeded.
 #[derive(Clone, Debug)]
 pub enum BatchResult {
+    /// The result of a read.
     Found(ReadResult),
+    /// The receipt of a write.
     Wrote(Receipt),
 }
 

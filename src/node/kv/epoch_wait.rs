@@ -16,14 +16,14 @@ const WAITING_REQUESTS_MAX: usize = 4096;
 
 #[derive(Debug, Default)]
 pub(super) struct EpochWaitQueue {
-    waiting: Mutex<Vec<(NodeNum, Delivery)>>,
+    waiting_requests: Mutex<Vec<(NodeNum, Delivery)>>,
     request_arrived: Notify,
 }
 
 impl EpochWaitQueue {
     /// Queues a request, or replies with `refusal` if the queue is full.
     pub(super) fn enqueue(&self, from: NodeNum, delivery: Delivery, refusal: Refusal) {
-        let mut waiting = self.waiting.lock();
+        let mut waiting = self.waiting_requests.lock();
         if waiting.len() >= WAITING_REQUESTS_MAX {
             delivery.reply_to.send(Ok(ReplicaReply::Refused(refusal)));
             return;
@@ -34,8 +34,8 @@ impl EpochWaitQueue {
     }
 
     /// Waits for requests and returns them, each with its sender.
-    pub(super) async fn next(&self) -> Vec<(NodeNum, Delivery)> {
+    pub(super) async fn next_requests(&self) -> Vec<(NodeNum, Delivery)> {
         self.request_arrived.notified().await;
-        std::mem::take(&mut *self.waiting.lock())
+        std::mem::take(&mut *self.waiting_requests.lock())
     }
 }

@@ -28,7 +28,7 @@ pub struct Get {
 pub enum ReadPurpose {
     Value,
     /// Every home replica is asked for its version, to show the copies side by side.
-    Copies,
+    CompareCopies,
     /// The client wants a byte range of the value, and will probably request more ranges soon.
     Range,
 }
@@ -158,7 +158,7 @@ pub enum FailureKind {
     )]
     Conflict,
     #[error("the Idempotency-Key was used for another request on this key")]
-    KeyReused,
+    IdempotencyKeyReused,
     /// The update cannot be applied to the current value, which expires at `expires_at_ms`.
     #[error("{error}")]
     Unfit { error: UpdateError, expires_at_ms: Option<u64> },
@@ -181,7 +181,9 @@ impl FailureKind {
     pub fn is_normal_result(self) -> bool {
         matches!(
             self,
-            FailureKind::ConditionFailed | FailureKind::Unfit { .. } | FailureKind::KeyReused
+            FailureKind::ConditionFailed
+                | FailureKind::Unfit { .. }
+                | FailureKind::IdempotencyKeyReused
         )
     }
 }

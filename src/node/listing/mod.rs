@@ -50,12 +50,12 @@ pub struct Lister {
     parts: NodeParts,
     coordinator: Arc<Coordinator>,
     consensus: Arc<TopologyConsensus>,
-    permits: Semaphore,
+    page_permits: Semaphore,
     metrics: Metrics,
 }
 
 struct ScanReply {
-    number: usize,
+    scan_number: usize,
     from: NodeNum,
     result: Result<PeerReply, PeerError>,
 }
@@ -69,8 +69,8 @@ struct ScansInFlight {
 
 enum ScanEvent {
     Reply(ScanReply),
-    Silence(usize),
-    Deadline,
+    ScanTimedOut(usize),
+    DeadlinePassed,
 }
 
 impl ScansInFlight {
@@ -81,16 +81,16 @@ impl ScansInFlight {
 
         match (timeout_at(wake_at, self.scans.next()).await, next_timeout) {
             (Ok(Some(reply)), _) => {
-                self.timeouts.remove(&reply.number);
+                self.timeouts.remove(&reply.scan_number);
                 ScanEvent::Reply(reply)
             }
             (Err(_), Some((number, at))) if at < deadline => {
                 self.timeouts.remove(&number);
-                ScanEvent::Silence(number)
+                ScanEvent::ScanTimedOut(number)
             }
             // `Ok(None)` cannot happen, because the state machine only waits while a scan is in
             // flight.
-            (Ok(None) | Err(_), _) => ScanEvent::Deadline,
+            (Ok(None) | Err(_), _) => ScanEvent::DeadlinePassed,
         }
     }
 }
@@ -105,7 +105,7 @@ impl Lister {
             parts: parts.clone(),
             coordinator: Arc::clone(coordinator),
             consensus: Arc::clone(consensus),
-            permits: Semaphore::new(parts.options.memory.pages),
+            page_permits: Semaphore::new(parts.options.memory.pages),
             metrics: Metrics::new(),
         }
     }
@@ -171,7 +171,7 @@ impl Lister {
     ) -> Result<KeyPage, ListingFailure> {
         let failure = |kind| ListingFailure { kind, slots: SlotSet::NONE, failed: Vec::new() };
         // The semaphore is never closed.
-        let Ok(Ok(_permit)) = timeout_at(deadline, self.permits.acquire()).await else {
+        let Ok(Ok(_permit)) = timeout_at(deadline, self.page_permits.acquire()).await else {
             return Err(failure(FailureKind::Unavailable));
         };
 
@@ -190,7 +190,7 @@ impl Lister {
         loop {
             self.send(&mut in_flight, std::mem::take(&mut to_send), epoch, deadline);
             match machine.state() {
-                ListingState::Met => return Ok(machine.into_page()),
+                ListingState::Complete => return Ok(machine.into_page()),
                 // The scans failed only because the deadline passed, so return the keys found so
                 // far.
                 ListingState::Failed if Instant::now() >= deadline => {
@@ -223,16 +223,18 @@ impl Lister {
                     in_flight = ScansInFlight::default();
                     machine.restart(ring, &reachability)
                 }
-                ScanEvent::Reply(ScanReply { number, result, .. }) => {
+                ScanEvent::Reply(ScanReply { scan_number, result, .. }) => {
                     let reply = match result {
                         Ok(PeerReply::Scanned(page)) => Ok(page),
                         Ok(_) => Err("sent an unexpected reply".to_owned()),
                         Err(error) => Err(error.to_string()),
                     };
-                    machine.on_reply(number, reply, &reachability)
+                    machine.on_reply(scan_number, reply, &reachability)
                 }
-                ScanEvent::Silence(number) => machine.on_silence(number, &reachability),
-                ScanEvent::Deadline => return page_at_deadline(machine),
+                ScanEvent::ScanTimedOut(scan_number) => {
+                    machine.on_silence(scan_number, &reachability)
+                }
+                ScanEvent::DeadlinePassed => return page_at_deadline(machine),
             };
         }
     }
@@ -250,7 +252,8 @@ impl Lister {
 
             let request = PeerRequest::Scan { epoch, scan };
             let call = self.parts.peers.call(Destination::Member(to), request, deadline);
-            let reply = async move { ScanReply { number, from: to, result: call.await } };
+            let reply =
+                async move { ScanReply { scan_number: number, from: to, result: call.await } };
             in_flight.scans.push(Box::pin(reply));
         }
     }

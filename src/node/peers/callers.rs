@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use crate::parts::NodeParts;
 
 #[derive(Debug, Default)]
-pub(crate) struct Callers {
+pub(crate) struct CallerTracker {
     has_enough_callers: AtomicBool,
     state: Mutex<WaitState>,
 }
@@ -24,7 +24,7 @@ struct WaitState {
     waiting_since: Option<Instant>,
 }
 
-impl Callers {
+impl CallerTracker {
     pub(crate) fn record(&self, node: NodeNum) {
         if !self.has_enough_callers.load(Ordering::Relaxed) {
             self.state.lock().callers.insert(node);

@@ -25,10 +25,10 @@ pub struct OperationProgress {
     compared_peers: AtomicU64,
     difference_count: AtomicU64,
     records_sent: AtomicU64,
-    received: AtomicU64,
+    records_received: AtomicU64,
     bytes: AtomicU64,
-    aborted: AtomicBool,
-    abort: Notify,
+    is_aborted: AtomicBool,
+    abort_signal: Notify,
 }
 
 impl OperationProgress {
@@ -70,7 +70,7 @@ impl OperationProgress {
     }
 
     pub(crate) fn add_received(&self, records: u64) {
-        self.received.fetch_add(records, Ordering::Relaxed);
+        self.records_received.fetch_add(records, Ordering::Relaxed);
     }
 
     pub(crate) fn add_bytes(&self, bytes: u64) {
@@ -79,19 +79,19 @@ impl OperationProgress {
 
     /// Returns the number of records sent and received so far.
     pub(crate) fn sent_and_received(&self) -> (u64, u64) {
-        (self.records_sent.load(Ordering::Relaxed), self.received.load(Ordering::Relaxed))
+        (self.records_sent.load(Ordering::Relaxed), self.records_received.load(Ordering::Relaxed))
     }
 
     pub(crate) fn abort(&self) {
-        self.aborted.store(true, Ordering::Relaxed);
-        self.abort.notify_waiters();
+        self.is_aborted.store(true, Ordering::Relaxed);
+        self.abort_signal.notify_waiters();
     }
 
     /// Runs `work` to completion, or returns `None` if the operation is aborted first. Requests
     /// that are already in flight may still be executed.
     pub(crate) async fn unless_aborted<T>(&self, work: impl Future<Output = T>) -> Option<T> {
-        let abort = self.abort.notified();
-        if self.aborted.load(Ordering::Relaxed) {
+        let abort = self.abort_signal.notified();
+        if self.is_aborted.load(Ordering::Relaxed) {
             return None;
         }
 
@@ -149,7 +149,7 @@ impl Operation {
             total,
             differing: load(&progress.difference_count),
             sent: load(&progress.records_sent),
-            received: load(&progress.received),
+            received: load(&progress.records_received),
             bytes: load(&progress.bytes),
             per_second,
             eta_ms,
@@ -246,7 +246,9 @@ pub struct OperationView {
     pub total: Option<u64>,
     /// The number of records that differ between this node and its peers.
     pub differing: u64,
+    /// The number of records sent to peers.
     pub sent: u64,
+    /// The number of records received from peers.
     pub received: u64,
     /// The bytes of records and version lists transferred in both directions. A dry run estimates
     /// the size of the records.

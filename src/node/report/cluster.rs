@@ -106,7 +106,11 @@ impl Node {
         // Distinguish what each member can do eventually from what it can do within the request
         // timeout, because a slow member may reply too late.
         let limit = |node| {
-            if serves(node) { Ability::allowed_by_topology(node, &ring) } else { Ability::Nothing }
+            if serves(node) {
+                Ability::allowed_by_topology(node, &ring)
+            } else {
+                Ability::Unavailable
+            }
         };
         let eventual_ability = |node| Ability::for_node(node, &health_view).min(limit(node));
         let timely_ability =

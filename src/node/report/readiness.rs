@@ -55,7 +55,7 @@ impl Node {
         let detail = if has_joined {
             format!("epoch {}", self.parts.routing.epoch())
         } else if has_topology {
-            let rebuild_status = self.transfer.rebuild_status();
+            let rebuild_status = self.slot_transfer.rebuild_status();
             rebuild_status
                 .unwrap_or_else(|| "is comparing its clock with those of the other members".into())
         } else {

@@ -29,7 +29,7 @@ pub enum RepairRefused {
     #[error("the node has not joined a cluster yet")]
     NoCluster,
     #[error("{REPAIRS_MAX} repairs are already running on this node; try again later")]
-    TooMany,
+    TooManyRunning,
 }
 
 impl Node {
@@ -47,7 +47,7 @@ impl Node {
         let ring = self.parts.routing.ring().ok_or(RepairRefused::NoCluster)?;
         let peers = self.anti_entropy.peers_sharing_slots(&ring);
         if self.operations.running_count() >= REPAIRS_MAX {
-            return Err(RepairRefused::TooMany);
+            return Err(RepairRefused::TooManyRunning);
         }
 
         let me = self.identity.node;

@@ -26,13 +26,13 @@ pub struct StopView {
 
 /// The current state of the members that replied.
 struct MemberReports {
-    infos: BTreeMap<NodeNum, NodeInfo>,
+    status_reports: BTreeMap<NodeNum, NodeInfo>,
     health_view: ClusterHealthView,
 }
 
 impl MemberReports {
     fn describe_problem(&self, node: NodeNum) -> Option<String> {
-        match self.infos.get(&node) {
+        match self.status_reports.get(&node) {
             None => Some(format!("{node} is not responding")),
             Some(info) if info.state != NodeState::Serving => Some(format!("{node} is not ready")),
             Some(_) => Some(self.health_view.degradations(node).next()?.describe(node)),
@@ -40,16 +40,17 @@ impl MemberReports {
     }
 
     fn ability(&self, node: NodeNum) -> Ability {
-        let is_serving = self.infos.get(&node).is_some_and(|info| info.state == NodeState::Serving);
+        let is_serving =
+            self.status_reports.get(&node).is_some_and(|info| info.state == NodeState::Serving);
         if is_serving && !self.health_view.has_degradation(node, Degradation::Unreached) {
             Ability::for_node_unless_slow(node, &self.health_view)
         } else {
-            Ability::Nothing
+            Ability::Unavailable
         }
     }
 
     fn hints_owed_to(&self, node: NodeNum) -> u64 {
-        let hints = self.infos.values().flat_map(|info| &info.hints);
+        let hints = self.status_reports.values().flat_map(|info| &info.hints);
         hints.filter(|(target, ..)| *target == node).map(|(_, count, _)| count).sum()
     }
 }
@@ -79,7 +80,7 @@ impl Node {
         }
 
         // A member that has just restarted should receive its hints before the next one stops.
-        for node in others().filter(|node| reports.ability(*node) >= Ability::Writes) {
+        for node in others().filter(|node| reports.ability(*node) >= Ability::ServesWrites) {
             let hints = reports.hints_owed_to(node);
             if hints > 0 {
                 reasons.push(format!("{node} has yet to receive {}", pluralize(hints, "hint")));
@@ -95,12 +96,12 @@ impl Node {
     async fn collect_reports(&self, members: &[Member]) -> MemberReports {
         let replies =
             join_all(members.iter().map(|member| self.fetch_current_info(member.node))).await;
-        let infos: BTreeMap<NodeNum, NodeInfo> =
+        let status_reports: BTreeMap<NodeNum, NodeInfo> =
             replies.into_iter().flatten().map(|info| (info.stamp.node, info)).collect();
 
-        let health_reports = infos.iter().map(|(node, info)| (*node, info.health.clone()));
+        let health_reports = status_reports.iter().map(|(node, info)| (*node, info.health.clone()));
         let health_view = ClusterHealthView::from_reports(self.parts.me, health_reports.collect());
-        MemberReports { infos, health_view }
+        MemberReports { status_reports, health_view }
     }
 
     async fn fetch_current_info(&self, node: NodeNum) -> Option<NodeInfo> {

@@ -35,11 +35,11 @@ pub struct PeerHealthTable {
     started_at: Instant,
     entries: Mutex<BTreeMap<NodeNum, PeerEntry>>,
     /// How many times each peer has become reachable again.
-    recoveries: Latest<BTreeMap<NodeNum, u64>>,
-    view: RwLock<Arc<ClusterHealthView>>,
+    recovery_counts: Latest<BTreeMap<NodeNum, u64>>,
+    health_view: RwLock<Arc<ClusterHealthView>>,
     /// Whether this node's disk is frozen. Copied out of the health view, because every write
     /// checks it.
-    is_frozen: AtomicBool,
+    is_disk_frozen: AtomicBool,
     /// The shortest request timeout among the reachable peers, in microseconds.
     shortest_timeout_us: AtomicU64,
     /// When another node last called this one, in microseconds since `started_at`.
@@ -63,9 +63,9 @@ impl PeerHealthTable {
             events,
             started_at: Instant::now(),
             entries: Mutex::default(),
-            recoveries: Latest::default(),
-            view: RwLock::new(Arc::new(ClusterHealthView::new(me))),
-            is_frozen: AtomicBool::new(false),
+            recovery_counts: Latest::default(),
+            health_view: RwLock::new(Arc::new(ClusterHealthView::new(me))),
+            is_disk_frozen: AtomicBool::new(false),
             shortest_timeout_us: AtomicU64::new(PeerHealth::default().timeout().as_micros() as u64),
             last_call_us: AtomicU64::new(0),
         })
@@ -116,12 +116,12 @@ impl PeerHealthTable {
 
     /// Returns the health of all members, as of the monitor's last check.
     pub fn view(&self) -> Arc<ClusterHealthView> {
-        Arc::clone(&self.view.read())
+        Arc::clone(&self.health_view.read())
     }
 
     /// Whether writes to this node's disk are hanging.
     pub fn is_own_disk_frozen(&self) -> bool {
-        self.is_frozen.load(Ordering::Relaxed)
+        self.is_disk_frozen.load(Ordering::Relaxed)
     }
 
     /// Replaces the health view. `peers` are the other members that are reachable.
@@ -133,9 +133,9 @@ impl PeerHealthTable {
             self.shortest_timeout_us.store(shortest.as_micros() as u64, Ordering::Relaxed);
         }
 
-        self.is_frozen
+        self.is_disk_frozen
             .store(view.has_degradation(self.me, Degradation::DiskFrozen), Ordering::Relaxed);
-        *self.view.write() = Arc::new(view);
+        *self.health_view.write() = Arc::new(view);
     }
 
     pub fn round_trip(&self, node: NodeNum) -> RoundTrip {
@@ -245,11 +245,11 @@ impl PeerHealthTable {
 
     /// Subscribes to the number of times that each node has become reachable again.
     pub fn follow_recoveries(&self) -> Follower<BTreeMap<NodeNum, u64>> {
-        self.recoveries.follow()
+        self.recovery_counts.follow()
     }
 
     fn record_recovery(&self, node: NodeNum) {
-        self.recoveries.modify(|returns| *returns.entry(node).or_default() += 1);
+        self.recovery_counts.modify(|returns| *returns.entry(node).or_default() += 1);
     }
 
     fn now_us(&self) -> u64 {

@@ -21,7 +21,7 @@ use crate::trace::{self, RoundRecorder};
 pub struct ReplyInbox {
     state: Mutex<InboxState>,
     /// Records the requests and replies. `None` unless the client asked for a trace.
-    round: Option<Box<RoundRecorder>>,
+    round_recorder: Option<Box<RoundRecorder>>,
 }
 
 #[derive(Default)]
@@ -33,7 +33,7 @@ struct InboxState {
 }
 
 impl InboxState {
-    fn take(&mut self) -> Option<(u64, ReplicaResult)> {
+    fn take_reply(&mut self) -> Option<(u64, ReplicaResult)> {
         let reply = self.replies.get_mut(self.next_index)?.take();
         self.next_index += 1;
         if self.next_index == self.replies.len() {
@@ -51,13 +51,14 @@ impl ReplyInbox {
 
     /// Creates an inbox that records its replies if the current client request is being traced.
     pub(crate) fn for_current_request() -> Arc<Self> {
-        let round = trace::recorder().map(|recorder| Box::new(RoundRecorder::new(recorder)));
-        Arc::new(Self { state: Mutex::default(), round })
+        let round_recorder =
+            trace::current_recorder().map(|recorder| Box::new(RoundRecorder::new(recorder)));
+        Arc::new(Self { state: Mutex::default(), round_recorder })
     }
 
     /// Returns the trace recorder for this inbox, if the client request is being traced.
-    pub(crate) fn round(&self) -> Option<&RoundRecorder> {
-        self.round.as_deref()
+    pub(crate) fn round_recorder(&self) -> Option<&RoundRecorder> {
+        self.round_recorder.as_deref()
     }
 
     /// Like [`Self::reply_to`], but also adds the request to the trace, if there is one.
@@ -67,7 +68,7 @@ impl ReplyInbox {
         to: NodeNum,
         request: &ReplicaRequest,
     ) -> ReplyTo {
-        if let Some(round) = &self.round {
+        if let Some(round) = &self.round_recorder {
             round.on_request(tag, to, request);
         }
         self.reply_to(tag)
@@ -86,7 +87,7 @@ impl ReplyInbox {
 
     pub fn poll_next(&self, cx: &mut Context<'_>) -> Poll<(u64, ReplicaResult)> {
         let mut state = self.state.lock();
-        if let Some(reply) = state.take() {
+        if let Some(reply) = state.take_reply() {
             return Poll::Ready(reply);
         }
 
@@ -99,7 +100,7 @@ impl ReplyInbox {
 
     /// Returns the next reply if it has already arrived.
     pub fn try_next(&self) -> Option<(u64, ReplicaResult)> {
-        self.state.lock().take()
+        self.state.lock().take_reply()
     }
 }
 
@@ -108,7 +109,7 @@ impl Inbox for ReplyInbox {
         let waker = {
             let mut state = self.state.lock();
             // Record under the lock, so that the trace lists replies in the order they are counted.
-            if let Some(round) = &self.round {
+            if let Some(round) = &self.round_recorder {
                 round.on_reply(tag, &reply);
             }
             state.replies.push(Some((tag, reply)));

@@ -31,9 +31,9 @@ struct NewestTopology {
 /// The current ring. Its epoch only increases.
 #[derive(Debug, Default)]
 pub struct Routing {
-    newest: RwLock<Option<NewestTopology>>,
+    newest_topology: RwLock<Option<NewestTopology>>,
     /// Whether this node still has to fetch its slots from other members (`topology::transfer`).
-    rebuilding: AtomicBool,
+    is_rebuilding: AtomicBool,
     epoch: Latest<Epoch>,
     /// Serializes topology updates, so that an update cannot drop rows that were written under a
     /// newer topology.
@@ -47,23 +47,23 @@ impl Routing {
     /// Returns the ring used to route and validate requests. Returns `None` if the node has not
     /// joined a cluster yet, or has been replaced by another instance.
     pub fn ring(&self) -> Option<Arc<Ring>> {
-        let newest = self.newest.read();
+        let newest = self.newest_topology.read();
         newest.as_ref().filter(|newest| !newest.is_fenced).map(|newest| Arc::clone(&newest.ring))
     }
 
     /// Returns the newest known topology, even if another instance has replaced this node.
     pub fn topology(&self) -> Option<Arc<Topology>> {
-        self.newest.read().as_ref().map(|newest| Arc::clone(newest.ring.topology()))
+        self.newest_topology.read().as_ref().map(|newest| Arc::clone(newest.ring.topology()))
     }
 
     /// Whether this node is still fetching its slots from other members, and so cannot serve them
     /// yet. The flag is set before the node activates a topology in which it is a member.
     pub fn is_rebuilding(&self) -> bool {
-        self.rebuilding.load(Ordering::Relaxed)
+        self.is_rebuilding.load(Ordering::Relaxed)
     }
 
     pub fn set_rebuilding(&self, rebuilding: bool) {
-        self.rebuilding.store(rebuilding, Ordering::Relaxed);
+        self.is_rebuilding.store(rebuilding, Ordering::Relaxed);
     }
 
     /// Returns the current epoch, or 0 before there is a topology.
@@ -73,7 +73,7 @@ impl Routing {
 
     /// Returns the current epoch if `instance` is not the current incarnation of member `node`.
     pub fn epoch_if_unlisted(&self, node: NodeNum, instance: InstanceId) -> Option<Epoch> {
-        let newest = self.newest.read();
+        let newest = self.newest_topology.read();
         let topology = newest.as_ref()?.ring.topology();
         let is_listed = topology.member(node).is_some_and(|member| member.instance == instance);
         (!is_listed).then_some(topology.epoch)
@@ -113,7 +113,7 @@ impl Routing {
     }
 
     fn activate(&self, topology: Arc<Topology>, is_fenced: bool) {
-        let mut newest = self.newest.write();
+        let mut newest = self.newest_topology.write();
         if newest.as_ref().is_some_and(|newest| newest.ring.epoch() >= topology.epoch) {
             return;
         }

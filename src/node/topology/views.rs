@@ -51,6 +51,7 @@ pub struct MemberProgress {
     pub node: NodeNum,
     /// How many slots the member has to catch up on, and how many of them are done.
     pub slots: u64,
+    /// The number of slots that the member has fetched so far.
     pub done: u64,
     /// How many keys have been transferred so far, and their size including values.
     pub keys: u64,

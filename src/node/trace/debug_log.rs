@@ -73,7 +73,7 @@ pub(crate) fn log_reply(
     let logger = LoggedReply {
         node,
         from,
-        target,
+        hint_target: target,
         key: key.clone(),
         version,
         trace: call.trace.clone(),
@@ -86,7 +86,7 @@ pub(crate) fn log_reply(
 struct LoggedReply {
     node: NodeNum,
     from: NodeNum,
-    target: Option<NodeNum>,
+    hint_target: Option<NodeNum>,
     key: Key,
     version: Version,
     trace: Option<Arc<Trace>>,
@@ -99,7 +99,7 @@ impl Inbox for LoggedReply {
         let _span = trace::span(self.trace.as_deref()).entered();
 
         let reason = RejectReason(&reply);
-        match (&reply, self.target) {
+        match (&reply, self.hint_target) {
             (Ok(ReplicaReply::Hinted), Some(home)) => {
                 event!(%node, %key, %version, "hint for {home} stored, from {from}");
             }

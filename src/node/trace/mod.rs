@@ -56,7 +56,7 @@ pub(crate) struct TraceContext {
 
 impl TraceContext {
     pub(crate) fn current() -> Self {
-        Self { trace: current(), recorder: recorder(), span: Span::current() }
+        Self { trace: current_trace(), recorder: current_recorder(), span: Span::current() }
     }
 
     pub(crate) fn records_steps(&self) -> bool {
@@ -69,18 +69,18 @@ impl TraceContext {
 }
 
 /// Returns the ID of the request that this task is working on.
-pub(crate) fn current() -> Option<Arc<Trace>> {
+pub(crate) fn current_trace() -> Option<Arc<Trace>> {
     CURRENT.try_with(|(trace, _)| trace.clone()).ok().flatten()
 }
 
 /// Returns the current request's recorder, if its client asked for a trace.
-pub(crate) fn recorder() -> Option<Arc<Recorder>> {
+pub(crate) fn current_recorder() -> Option<Arc<Recorder>> {
     CURRENT.try_with(|(_, recorder)| recorder.clone()).ok().flatten()
 }
 
 /// Adds a note to the current request's trace, if the request is being traced.
 pub(crate) fn record_note(label: &str, detail: &str) {
-    if let Some(recorder) = recorder() {
+    if let Some(recorder) = current_recorder() {
         recorder.record_note(label, detail);
     }
 }

@@ -80,7 +80,7 @@ impl Recorder {
     }
 
     /// Appends `text` to the detail of an earlier step.
-    pub(super) fn amend(&self, index: usize, text: &str) {
+    pub(super) fn append_detail(&self, index: usize, text: &str) {
         if let Some(TraceStep { detail, .. }) = self.recording.0.lock().steps.get_mut(index) {
             let separator = if detail.is_empty() { "" } else { "; " };
             *detail = truncate(&format!("{detail}{separator}{text}"));

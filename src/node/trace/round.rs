@@ -23,7 +23,7 @@ pub(crate) struct RoundRecorder {
 struct RecordedRequest {
     tag: u64,
     to: NodeNum,
-    is_open: bool,
+    awaits_reply: bool,
     /// Whether the request was sent after the quorum was reached, which is the case for best-effort
     /// hints.
     was_sent_after_quorum: bool,
@@ -49,7 +49,7 @@ impl RoundRecorder {
         requests.push(RecordedRequest {
             tag,
             to,
-            is_open: true,
+            awaits_reply: true,
             was_sent_after_quorum,
             is_counted: false,
             reply: None,
@@ -61,8 +61,10 @@ impl RoundRecorder {
 
     pub(crate) fn on_reply(&self, tag: u64, reply: &ReplicaResult) {
         let mut requests = self.requests.lock();
-        let Some(request) = requests.iter_mut().find(|r| r.tag == tag && r.is_open) else { return };
-        request.is_open = false;
+        let Some(request) = requests.iter_mut().find(|r| r.tag == tag && r.awaits_reply) else {
+            return;
+        };
+        request.awaits_reply = false;
 
         match reply {
             Ok(reply) => {
@@ -103,12 +105,12 @@ impl RoundRecorder {
         } else {
             format!("{count} of {required}: enough")
         };
-        self.amend(tag, true, &progress);
+        self.append_detail(tag, true, &progress);
     }
 
     /// Annotates a reply as not counting toward the quorum.
     pub(crate) fn mark_uncounted(&self, tag: u64) {
-        self.amend(tag, false, "not counted");
+        self.append_detail(tag, false, "not counted");
     }
 
     /// Returns the nodes whose replies were counted.
@@ -116,12 +118,12 @@ impl RoundRecorder {
         self.requests.lock().iter().filter(|request| request.is_counted).map(|r| r.to).collect()
     }
 
-    fn amend(&self, tag: u64, is_counted: bool, text: &str) {
+    fn append_detail(&self, tag: u64, is_counted: bool, text: &str) {
         let mut requests = self.requests.lock();
         for request in requests.iter_mut().filter(|request| request.tag == tag) {
             if let Some(index) = request.reply.take() {
                 request.is_counted = is_counted;
-                self.recorder.amend(index, text);
+                self.recorder.append_detail(index, text);
                 return;
             }
         }

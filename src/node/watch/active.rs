@@ -15,8 +15,8 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::dedicated_reader::{DedicatedReader, Handover, Overlap};
-use super::feed::{Feed, FeedEnd, Progress, Subscription};
+use super::dedicated_reader::{DedicatedReader, Handover, HandoverOverlap};
+use super::feed::{Feed, FeedEnd, ReaderProgress, Subscription};
 use super::memory::CountGuard;
 use super::{Cursor, WatchEnd, WatchError, WatchUpdate, Watches};
 
@@ -32,8 +32,8 @@ pub struct ActiveWatch {
     cursor: Arc<Cursor>,
     subscription: Subscription,
     /// Receives the subscription to the shared feed once the dedicated reader has caught up.
-    handover: oneshot::Receiver<Handover>,
-    overlap: Weak<Overlap>,
+    handover_receiver: oneshot::Receiver<Handover>,
+    overlap: Weak<HandoverOverlap>,
     _open_guard: CountGuard,
 }
 
@@ -48,10 +48,10 @@ impl ActiveWatch {
         let _open_guard = watches.open_watches.enter();
         let reader = DedicatedReader::start(watches, client, &prefix, cursor, deadline).await?;
 
-        let feed = Feed::new(Progress::from_cursor(reader.start_cursor.clone()), None);
+        let feed = Feed::new(ReaderProgress::from_cursor(reader.start_cursor.clone()), None);
         let cursor = feed.cursor();
         let subscription = feed.subscribe(&prefix);
-        let (sender, handover) = oneshot::channel();
+        let (sender, handover_receiver) = oneshot::channel();
         watches.parts.spawn.spawn(Box::pin(reader.run(feed, sender)));
 
         Ok(Self {
@@ -60,7 +60,7 @@ impl ActiveWatch {
             prefix,
             cursor,
             subscription,
-            handover,
+            handover_receiver,
             overlap: Weak::new(),
             _open_guard,
         })
@@ -74,9 +74,11 @@ impl ActiveWatch {
     pub async fn next(&mut self, deadline: Instant) -> Result<WatchUpdate, WatchEnd> {
         loop {
             let is_new = |change: &KeyChange| {
-                self.overlap.upgrade().is_none_or(|overlap| overlap.reported.is_new(change))
+                self.overlap
+                    .upgrade()
+                    .is_none_or(|overlap| overlap.reported_versions.is_new(change))
             };
-            match self.subscription.next(deadline, is_new).await {
+            match self.subscription.next_update(deadline, is_new).await {
                 Ok(update) => {
                     self.record_update(&update);
                     return Ok(update);
@@ -100,7 +102,7 @@ impl ActiveWatch {
     /// Switches to the shared feed if the dedicated reader has provided a subscription to it.
     /// Otherwise, starts a new dedicated reader.
     fn switch_feed(&mut self) {
-        if let Ok(handover) = self.handover.try_recv() {
+        if let Ok(handover) = self.handover_receiver.try_recv() {
             self.subscription = handover.subscription;
             self.overlap = handover.overlap;
         } else {
@@ -111,10 +113,10 @@ impl ActiveWatch {
 
     /// Starts a new dedicated reader at the current cursor.
     fn resume(&mut self) -> Subscription {
-        let feed = Feed::new(Progress::from_cursor(Cursor::clone(&self.cursor)), None);
+        let feed = Feed::new(ReaderProgress::from_cursor(Cursor::clone(&self.cursor)), None);
         let subscription = feed.subscribe(&self.prefix);
         let (sender, handover) = oneshot::channel();
-        self.handover = handover;
+        self.handover_receiver = handover;
 
         let watches = Arc::clone(&self.watches);
         let client = self.client.clone();
@@ -125,8 +127,8 @@ impl ActiveWatch {
             match DedicatedReader::start(&watches, &client, &prefix, Some(&cursor), deadline).await
             {
                 Ok(reader) => Box::pin(reader.run(feed, sender)).await,
-                Err(WatchError::Gone(gone)) => feed.end(FeedEnd::Final(WatchEnd::Gone(gone))),
-                Err(_) => feed.end(FeedEnd::Final(WatchEnd::Stalled)),
+                Err(WatchError::Gone(gone)) => feed.close(FeedEnd::Final(WatchEnd::Gone(gone))),
+                Err(_) => feed.close(FeedEnd::Final(WatchEnd::Stalled)),
             }
         }));
         subscription

@@ -15,7 +15,7 @@ const TEXT_OVERHEAD_BYTES: usize = 128;
 const ALLOCATION_BYTES: usize = 48;
 
 #[derive(Debug)]
-pub(super) struct Entry {
+pub(super) struct ChangeEntry {
     pub(super) change: KeyChange,
     /// Set if this change was published before, to the sequence number that it had then. Watches
     /// that were already subscribed at that time skip the duplicate.
@@ -24,7 +24,7 @@ pub(super) struct Entry {
     text: OnceLock<Box<[u8]>>,
 }
 
-impl Entry {
+impl ChangeEntry {
     pub(super) fn new(change: &KeyChange, earlier_report: Option<u64>) -> Self {
         // JSON escapes can take six bytes per input byte, and binary keys are also sent in base64.
         let is_plain = |byte: &u8| matches!(byte, b' '..=b'~') && !matches!(byte, b'"' | b'\\');
@@ -50,7 +50,7 @@ impl Entry {
 
 #[derive(Debug)]
 pub(super) struct Batch {
-    pub(super) entries: Box<[Entry]>,
+    pub(super) entries: Box<[ChangeEntry]>,
     /// The cursor after the last entry.
     pub(super) cursor: Arc<Cursor>,
     /// Whether several watches may read the batch. If so, it caches each serialized change.
@@ -61,16 +61,16 @@ impl Batch {
     /// Returns the batch's memory usage once all of its changes have been serialized.
     pub(super) fn bytes(&self) -> usize {
         let cursor = size_of::<Cursor>() + size_of_val(&self.cursor.places[..]);
-        let entries: usize = self.entries.iter().map(Entry::bytes).sum();
+        let entries: usize = self.entries.iter().map(ChangeEntry::bytes).sum();
         size_of::<Self>() + 2 * ALLOCATION_BYTES + cursor + entries
     }
 
     /// Collects the changes that match `is_wanted`, starting at index `from`, until they fill one
     /// update. Also returns the index of the next matching change, if there is one.
-    pub(super) fn take(
+    pub(super) fn select_changes(
         self: &Arc<Self>,
         from: usize,
-        is_wanted: impl Fn(&Entry) -> bool,
+        is_wanted: impl Fn(&ChangeEntry) -> bool,
     ) -> (Changes, Option<usize>) {
         let mut wanted =
             (from..self.entries.len()).filter(|index| is_wanted(&self.entries[*index]));
@@ -122,7 +122,7 @@ impl Changes {
         }
     }
 
-    fn entries(&self) -> impl Iterator<Item = &Entry> {
+    fn entries(&self) -> impl Iterator<Item = &ChangeEntry> {
         self.batch.iter().flat_map(|batch| self.indexes.iter().map(|index| &batch.entries[*index]))
     }
 }

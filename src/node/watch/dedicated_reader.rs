@@ -15,7 +15,7 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::feed::{Feed, FeedEnd, Progress, Subscription};
+use super::feed::{Feed, FeedEnd, ReaderProgress, Subscription};
 use super::memory::ReaderMemory;
 use super::reader::{LogReader, POLL_TIMEOUT};
 use super::{Cursor, WatchError, Watches};
@@ -46,13 +46,13 @@ const OVERLAP_RETENTION_MAX: Duration = Duration::from_secs(600);
 
 /// The versions that a dedicated reader has already reported. After the handover, they are used to
 /// filter out duplicates and older versions from the shared feed.
-pub(super) struct Overlap {
-    pub(super) reported: ReportedVersions,
+pub(super) struct HandoverOverlap {
+    pub(super) reported_versions: ReportedVersions,
     cursor: Cursor,
     is_passed: AtomicBool,
 }
 
-impl Overlap {
+impl HandoverOverlap {
     /// Records that the watch has consumed the shared feed up to `cursor`.
     pub(super) fn on_cursor(&self, cursor: &Cursor) {
         self.is_passed.fetch_or(cursor.has_passed(&self.cursor), Ordering::Relaxed);
@@ -62,7 +62,7 @@ impl Overlap {
 /// Everything that a watch needs to continue on the shared feed.
 pub(super) struct Handover {
     pub(super) subscription: Subscription,
-    pub(super) overlap: Weak<Overlap>,
+    pub(super) overlap: Weak<HandoverOverlap>,
 }
 
 pub(super) struct DedicatedReader {
@@ -73,7 +73,7 @@ pub(super) struct DedicatedReader {
     pub(super) start_cursor: Cursor,
     /// The subscription to the shared feed that the watch will switch to once this reader has
     /// caught up, and the time when it was created, in milliseconds.
-    target: Option<(Subscription, u64)>,
+    shared_subscription: Option<(Subscription, u64)>,
 }
 
 impl Watches {
@@ -112,7 +112,7 @@ impl DedicatedReader {
             reader,
             memory,
             start_cursor,
-            target: None,
+            shared_subscription: None,
         })
     }
 
@@ -126,12 +126,12 @@ impl DedicatedReader {
         // Publish the changes that arrived during startup now, so that the client's first update
         // includes them even if the reader's task has not run yet.
         let early = self.reader.take_early_changes();
-        feed.publish(&[], &early, Progress::from_cursor(self.reader.machine.cursor()));
+        feed.publish(&[], &early, ReaderProgress::from_cursor(self.reader.machine.cursor()));
 
         async move {
             match self.read_until_handover(&feed).await {
                 Ok(subscription) => self.hand_over(subscription, &feed, handover).await,
-                Err(end) => feed.end(end),
+                Err(end) => feed.close(end),
             }
         }
     }
@@ -150,12 +150,12 @@ impl DedicatedReader {
             let changes = tokio::select! {
                 biased;
                 () = feed.wait_until_unused() => return Err(FeedEnd::Detached),
-                changes = self.reader.next(polled_at + POLL_TIMEOUT) => {
+                changes = self.reader.next_changes(polled_at + POLL_TIMEOUT) => {
                     changes.map_err(FeedEnd::Final)?
                 }
             };
             lag = lag.saturating_sub(polled_at.elapsed());
-            feed.publish(&[], &changes, Progress::from_cursor(self.reader.machine.cursor()));
+            feed.publish(&[], &changes, ReaderProgress::from_cursor(self.reader.machine.cursor()));
         }
     }
 
@@ -185,7 +185,7 @@ impl DedicatedReader {
     fn try_to_share(&mut self) -> Option<Subscription> {
         if !self.watches.should_use_shared_feed() {
             self.reader.poll_timeout = POLL_TIMEOUT;
-            self.target = None;
+            self.shared_subscription = None;
             return None;
         }
 
@@ -194,29 +194,29 @@ impl DedicatedReader {
         self.reader.poll_timeout =
             Duration::from_millis(now_ms / 10).clamp(HANDOVER_POLL_TIMEOUT, POLL_TIMEOUT / 4);
 
-        if let Some((subscription, since_ms)) = &self.target
+        if let Some((subscription, since_ms)) = &self.shared_subscription
             && (subscription.has_ended() || now_ms >= since_ms + RESUBSCRIBE_INTERVAL_MS)
         {
-            self.target = None;
+            self.shared_subscription = None;
         }
-        if self.target.is_none() {
+        if self.shared_subscription.is_none() {
             let feed = self.watches.shared_feed()?;
             if now_ms >= SUBSCRIBE_DELAY_MS || feed.cursor().has_passed(&self.start_cursor) {
-                self.target = Some((feed.subscribe(&self.prefix), now_ms));
+                self.shared_subscription = Some((feed.subscribe(&self.prefix), now_ms));
             }
         }
 
         if !self.has_reached_target() {
             return None;
         }
-        self.target.take().map(|(subscription, _)| subscription)
+        self.shared_subscription.take().map(|(subscription, _)| subscription)
     }
 
     /// Whether the reader has reported every change up to the point where its subscription to the
     /// shared feed starts.
     fn has_reached_target(&self) -> bool {
-        let Some((subscription, since_ms)) = &self.target else { return false };
-        let Progress { cursor, busy_members, .. } = &subscription.start;
+        let Some((subscription, since_ms)) = &self.shared_subscription else { return false };
+        let ReaderProgress { cursor, busy_members, .. } = &subscription.start;
         let machine = &self.reader.machine;
 
         cursor.epoch == machine.epoch()
@@ -225,9 +225,9 @@ impl DedicatedReader {
     }
 
     /// Moves the watch to the shared feed, and keeps the versions that were already reported (the
-    /// [`Overlap`]) in memory for a while. They let the watch skip duplicate or older versions,
-    /// which the shared feed may deliver while it is behind this reader or when a lagging replica
-    /// catches up.
+    /// [`HandoverOverlap`]) in memory for a while. They let the watch skip duplicate or older
+    /// versions, which the shared feed may deliver while it is behind this reader or when a lagging
+    /// replica catches up.
     async fn hand_over(
         self,
         subscription: Subscription,
@@ -236,16 +236,20 @@ impl DedicatedReader {
     ) {
         let Self { watches, mut reader, mut memory, .. } = self;
         let cursor = reader.machine.cursor();
-        let reported = std::mem::take(reader.machine.reported_mut());
+        let reported_versions = std::mem::take(reader.machine.reported_mut());
         drop(reader);
-        memory.shrink_to_fit(&reported);
+        memory.shrink_to_fit(&reported_versions);
 
-        let overlap = Arc::new(Overlap { reported, cursor, is_passed: AtomicBool::new(false) });
+        let overlap = Arc::new(HandoverOverlap {
+            reported_versions,
+            cursor,
+            is_passed: AtomicBool::new(false),
+        });
         drop(handover.send(Handover { subscription, overlap: Arc::downgrade(&overlap) }));
-        own_feed.end(FeedEnd::Detached);
+        own_feed.close(FeedEnd::Detached);
 
         let handed_over_at = Instant::now();
-        while overlap.reported.bytes() > 0 && Arc::weak_count(&overlap) > 0 {
+        while overlap.reported_versions.bytes() > 0 && Arc::weak_count(&overlap) > 0 {
             let is_passed = overlap.is_passed.load(Ordering::Relaxed);
             let retention = match (is_passed, watches.memory.has_waiters()) {
                 (true, true) => Duration::ZERO,

@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
-use super::batch::{Batch, Entry};
+use super::batch::{Batch, ChangeEntry};
 use super::{Changes, Cursor, WatchEnd, WatchUpdate};
 
 pub(super) struct Feed {
@@ -33,14 +33,14 @@ pub(super) struct Feed {
 
 /// How far a feed's reader has progressed.
 #[derive(Clone)]
-pub(super) struct Progress {
+pub(super) struct ReaderProgress {
     pub(super) cursor: Arc<Cursor>,
     pub(super) busy_members: Vec<NodeNum>,
     /// The sequence number of the last change that the reader reported.
     pub(super) last_sequence: u64,
 }
 
-impl Progress {
+impl ReaderProgress {
     pub(super) fn from_cursor(cursor: Cursor) -> Self {
         Self { cursor: Arc::new(cursor), busy_members: Vec::new(), last_sequence: 0 }
     }
@@ -55,8 +55,8 @@ pub(super) enum FeedEnd {
 }
 
 struct FeedState {
-    progress: Progress,
-    end: Option<FeedEnd>,
+    progress: ReaderProgress,
+    end_reason: Option<FeedEnd>,
     batches: VecDeque<Arc<Batch>>,
     /// The total size of `batches`.
     bytes: usize,
@@ -68,22 +68,22 @@ struct FeedState {
     /// its prefixes of these lengths need to be looked up.
     prefix_lengths: BTreeSet<usize>,
     last_subscription_number: u64,
-    /// The value of [`Progress::last_sequence`] when the newest subscription was created.
+    /// The value of [`ReaderProgress::last_sequence`] when the newest subscription was created.
     sequence_at_last_subscribe: u64,
 }
 
 #[derive(Default)]
 struct Inbox {
     /// The numbers of the batches that may have changes for the subscriber.
-    unread: Mutex<Range<u64>>,
+    unread_batches: Mutex<Range<u64>>,
     wake_subscriber: Notify,
 }
 
 impl Feed {
-    pub(super) fn new(progress: Progress, bytes_max: Option<usize>) -> Arc<Self> {
+    pub(super) fn new(progress: ReaderProgress, bytes_max: Option<usize>) -> Arc<Self> {
         let state = FeedState {
             progress,
-            end: None,
+            end_reason: None,
             batches: VecDeque::new(),
             bytes: 0,
             first_batch: 0,
@@ -140,7 +140,7 @@ impl Feed {
         &self,
         repeats: &[(KeyChange, u64)],
         changes: &[KeyChange],
-        progress: Progress,
+        progress: ReaderProgress,
     ) {
         let mut state = self.state.lock();
         let repeats =
@@ -153,7 +153,7 @@ impl Feed {
         let mut entries = Vec::new();
         for (change, earlier_report) in repeats.chain(changes) {
             if state.notify_subscribers(change, number) {
-                entries.push(Entry::new(change, earlier_report));
+                entries.push(ChangeEntry::new(change, earlier_report));
             }
         }
 
@@ -172,7 +172,7 @@ impl Feed {
 
     /// Waits until the sole subscriber has read all changes, and then frees them.
     pub(super) async fn wait_until_drained(&self) {
-        while self.state.lock().inboxes().any(|inbox| !inbox.unread.lock().is_empty()) {
+        while self.state.lock().inboxes().any(|inbox| !inbox.unread_batches.lock().is_empty()) {
             self.wake_reader.notified().await;
         }
         self.state.lock().shrink_to(0);
@@ -186,9 +186,9 @@ impl Feed {
     }
 
     /// Closes all subscriptions and frees the buffered changes.
-    pub(super) fn end(&self, end: FeedEnd) {
+    pub(super) fn close(&self, end: FeedEnd) {
         let mut state = self.state.lock();
-        state.end = Some(end);
+        state.end_reason = Some(end);
         state.shrink_to(0);
         for inbox in state.inboxes() {
             inbox.wake_subscriber.notify_one();
@@ -207,7 +207,7 @@ impl FeedState {
         let mut is_watched = false;
         for inbox in prefixes.flat_map(BTreeMap::values) {
             is_watched = true;
-            let mut unread = inbox.unread.lock();
+            let mut unread = inbox.unread_batches.lock();
             if unread.end > batch {
                 // An earlier change in this batch already notified the subscribers of this prefix
                 // and of all shorter ones.
@@ -243,10 +243,10 @@ pub(super) struct Subscription {
     inbox: Arc<Inbox>,
     /// The position in the first unread batch.
     next_entry: usize,
-    pub(super) start: Progress,
+    pub(super) start: ReaderProgress,
 }
 
-enum Unread {
+enum UnreadState {
     Batch(Arc<Batch>),
     /// The subscriber has read everything up to this cursor.
     CaughtUp(Arc<Cursor>),
@@ -254,54 +254,58 @@ enum Unread {
 
 impl Subscription {
     pub(super) fn has_ended(&self) -> bool {
-        self.unread().is_err()
+        self.next_unread().is_err()
     }
 
     /// Waits for changes that pass `is_new`, or returns an empty update at the deadline. This
     /// method is cancel safe.
-    pub(super) async fn next(
+    pub(super) async fn next_update(
         &mut self,
         deadline: Instant,
         is_new: impl Fn(&KeyChange) -> bool,
     ) -> Result<WatchUpdate, FeedEnd> {
         loop {
-            match self.unread()? {
-                Unread::Batch(batch) => {
-                    let update = self.take(&batch, &is_new);
+            match self.next_unread()? {
+                UnreadState::Batch(batch) => {
+                    let update = self.take_changes(&batch, &is_new);
                     if !update.changes.is_empty() {
                         return Ok(update);
                     }
                 }
-                Unread::CaughtUp(cursor) if Instant::now() >= deadline => {
+                UnreadState::CaughtUp(cursor) if Instant::now() >= deadline => {
                     return Ok(WatchUpdate { changes: Changes::default(), cursor: Some(cursor) });
                 }
-                Unread::CaughtUp(_) => {
+                UnreadState::CaughtUp(_) => {
                     let _ = timeout_at(deadline, self.inbox.wake_subscriber.notified()).await;
                 }
             }
         }
     }
 
-    fn unread(&self) -> Result<Unread, FeedEnd> {
+    fn next_unread(&self) -> Result<UnreadState, FeedEnd> {
         let state = self.feed.state.lock();
-        if let Some(end) = state.end {
+        if let Some(end) = state.end_reason {
             return Err(end);
         }
 
-        let unread = self.inbox.unread.lock();
+        let unread = self.inbox.unread_batches.lock();
         if unread.is_empty() {
-            return Ok(Unread::CaughtUp(Arc::clone(&state.progress.cursor)));
+            return Ok(UnreadState::CaughtUp(Arc::clone(&state.progress.cursor)));
         }
 
         // If the batch has been evicted, the subscriber has fallen too far behind.
         let index =
             unread.start.checked_sub(state.first_batch).and_then(|i| usize::try_from(i).ok());
         let batch = index.and_then(|index| state.batches.get(index)).ok_or(FeedEnd::Detached)?;
-        Ok(Unread::Batch(Arc::clone(batch)))
+        Ok(UnreadState::Batch(Arc::clone(batch)))
     }
 
-    fn take(&mut self, batch: &Arc<Batch>, is_new: impl Fn(&KeyChange) -> bool) -> WatchUpdate {
-        let (changes, rest) = batch.take(self.next_entry, |entry| {
+    fn take_changes(
+        &mut self,
+        batch: &Arc<Batch>,
+        is_new: impl Fn(&KeyChange) -> bool,
+    ) -> WatchUpdate {
+        let (changes, rest) = batch.select_changes(self.next_entry, |entry| {
             entry.change.key.as_bytes().starts_with(&self.prefix)
                 && entry
                     .first_reported_sequence
@@ -317,7 +321,7 @@ impl Subscription {
         }
 
         self.next_entry = 0;
-        self.inbox.unread.lock().start += 1;
+        self.inbox.unread_batches.lock().start += 1;
         self.feed.wake_reader.notify_one();
         WatchUpdate { changes, cursor: Some(Arc::clone(&batch.cursor)) }
     }

@@ -19,7 +19,7 @@ const READ_INTERVAL: Duration = Duration::from_secs(3);
 /// The delay before rereading a key when the last read returned an older version than the watch has
 /// reported.
 const REREAD_BACKOFF: Backoff =
-    Backoff { first: Duration::from_millis(10), max: Duration::from_secs(1) };
+    Backoff { initial_delay: Duration::from_millis(10), max_delay: Duration::from_secs(1) };
 
 impl Watches {
     /// Calls `read` until its result is new, the deadline passes or `should_stop` returns true, and
@@ -92,7 +92,8 @@ impl Watches {
     ) -> Result<Option<Version>, WatchEnd> {
         let started_at = Instant::now();
         while !should_stop() && Instant::now() < deadline {
-            let changes = reader.next(deadline).await.map_err(|end| self.record_end(end))?;
+            let changes =
+                reader.next_changes(deadline).await.map_err(|end| self.record_end(end))?;
             self.changes_sent.increment(changes.len() as u64);
 
             let version = changes.iter().map(|change| change.version).max();

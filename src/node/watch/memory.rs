@@ -33,11 +33,11 @@ pub(super) struct WatchMemory {
     /// One permit per byte that is available to dedicated readers.
     reader_budget: Arc<Semaphore>,
     /// One permit per byte of extra memory that readers may use to remember reported versions.
-    reported: Arc<Semaphore>,
+    reported_versions_budget: Arc<Semaphore>,
     /// The queues in which readers wait for memory, keyed by client name and whether the watch is
     /// resuming. New watches queue separately, so that they do not wait behind watches with a
     /// backlog.
-    queues: Mutex<BTreeMap<(String, bool), Weak<ClientQueue>>>,
+    client_queues: Mutex<BTreeMap<(String, bool), Weak<ClientQueue>>>,
     waiters: LiveCount,
 }
 
@@ -45,7 +45,7 @@ pub(super) struct WatchMemory {
 struct ClientQueue {
     /// A reader must hold this lock to wait for the global memory pool. Each client thus has at
     /// most one waiter there, so clients are served round-robin.
-    permit: tokio::sync::Mutex<()>,
+    head_of_queue: tokio::sync::Mutex<()>,
     /// Limits how much of the pool this client may use.
     client_quota: Arc<Semaphore>,
 }
@@ -54,7 +54,7 @@ struct ClientQueue {
 pub(super) struct ReaderMemory {
     base_memory: OwnedSemaphorePermit,
     client_quota: OwnedSemaphorePermit,
-    reported: OwnedSemaphorePermit,
+    reported_versions_memory: OwnedSemaphorePermit,
     _queue: Arc<ClientQueue>,
 }
 
@@ -64,8 +64,8 @@ impl WatchMemory {
         Self {
             unit_bytes: sixteenth,
             reader_budget: Arc::new(Semaphore::new(READERS_SHARE * sixteenth)),
-            reported: Arc::new(Semaphore::new(REPORTED_VERSIONS_SHARE * sixteenth)),
-            queues: Mutex::default(),
+            reported_versions_budget: Arc::new(Semaphore::new(REPORTED_VERSIONS_SHARE * sixteenth)),
+            client_queues: Mutex::default(),
             waiters: LiveCount::default(),
         }
     }
@@ -116,23 +116,26 @@ impl WatchMemory {
         let queue = self.queue((client.to_owned(), is_resuming));
 
         let _waiting = self.waiters.enter();
-        let _permit = queue.permit.lock().await;
+        let _permit = queue.head_of_queue.lock().await;
         Some(ReaderMemory {
             client_quota: Arc::clone(&queue.client_quota).acquire_many_owned(bytes).await.ok()?,
             base_memory: Arc::clone(&self.reader_budget).acquire_many_owned(bytes).await.ok()?,
-            reported: Arc::clone(&self.reported).try_acquire_many_owned(0).ok()?,
+            reported_versions_memory: Arc::clone(&self.reported_versions_budget)
+                .try_acquire_many_owned(0)
+                .ok()?,
             _queue: Arc::clone(&queue),
         })
     }
 
     fn queue(&self, key: (String, bool)) -> Arc<ClientQueue> {
-        let mut queues = self.queues.lock();
+        let mut queues = self.client_queues.lock();
         if let Some(queue) = queues.get(&key).and_then(Weak::upgrade) {
             return queue;
         }
 
         let client_quota = Arc::new(Semaphore::new(self.share_bytes()));
-        let queue = Arc::new(ClientQueue { permit: tokio::sync::Mutex::default(), client_quota });
+        let queue =
+            Arc::new(ClientQueue { head_of_queue: tokio::sync::Mutex::default(), client_quota });
         queues.retain(|_, queue| queue.strong_count() > 0);
         queues.insert(key, Arc::downgrade(&queue));
         queue
@@ -149,11 +152,12 @@ impl ReaderMemory {
     /// Grows the reservation to cover `reported`. If the pool is exhausted, evicts the oldest
     /// versions from `reported` instead.
     pub(super) fn resize_for(&mut self, reported: &mut ReportedVersions) {
-        let reserved_bytes = REPORTED_VERSIONS_BYTES_MIN + self.reported.num_permits();
+        let reserved_bytes =
+            REPORTED_VERSIONS_BYTES_MIN + self.reported_versions_memory.num_permits();
         let extra =
             u32::try_from(reported.bytes().saturating_sub(reserved_bytes)).unwrap_or(u32::MAX);
-        match Arc::clone(self.reported.semaphore()).try_acquire_many_owned(extra) {
-            Ok(extra) => self.reported.merge(extra),
+        match Arc::clone(self.reported_versions_memory.semaphore()).try_acquire_many_owned(extra) {
+            Ok(extra) => self.reported_versions_memory.merge(extra),
             Err(_) => reported.shrink_to(reserved_bytes),
         }
     }

@@ -45,6 +45,7 @@ use shared_reader::SharedReader;
 /// Why a watch could not start.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WatchError {
+    /// The watch cannot resume from its cursor without possibly missing a change.
     Gone(WatchGone),
     /// Too many other watches are starting or catching up.
     Busy,
@@ -60,6 +61,7 @@ pub enum WatchError {
 /// Why a watch has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WatchEnd {
+    /// The watch may have missed a change, so its cursor is no longer valid.
     Gone(WatchGone),
     /// This node cannot serve the watch right now, but its cursor remains valid.
     Stalled,
@@ -86,14 +88,14 @@ metrics::table! {
 pub struct Watches {
     parts: NodeParts,
     consensus: Arc<TopologyConsensus>,
-    log: Arc<ChangeLog>,
+    change_log: Arc<ChangeLog>,
     notifier: Arc<ChangeNotifier>,
     /// Permits for incoming requests for changes. Single keys (long polls) and prefixes (watches)
     /// have separate pools, so that long polls cannot starve watches.
     key_request_permits: Semaphore,
     prefix_request_permits: Semaphore,
     memory: WatchMemory,
-    shared: Mutex<SharedReader>,
+    shared_reader: Mutex<SharedReader>,
     open_watches: LiveCount,
     changes_sent: Counter,
     watches_gone: Counter,
@@ -102,18 +104,18 @@ pub struct Watches {
 impl Watches {
     pub(crate) fn new(parts: &NodeParts, consensus: &Arc<TopologyConsensus>) -> Arc<Self> {
         let memory = WatchMemory::new(parts.options.memory.watch_bytes);
-        let log = parts.store.changes();
-        log.set_memory_limit(memory.log_bytes());
+        let change_log = parts.store.changes();
+        change_log.set_memory_limit(memory.log_bytes());
 
         Arc::new(Self {
             parts: parts.clone(),
             consensus: Arc::clone(consensus),
-            log,
+            change_log,
             notifier: Arc::default(),
             key_request_permits: Semaphore::new(memory.requests_max() / 4 * 3),
             prefix_request_permits: Semaphore::new(memory.requests_max() / 4),
             memory,
-            shared: Mutex::default(),
+            shared_reader: Mutex::default(),
             open_watches: LiveCount::default(),
             changes_sent: metrics::counter(WATCH_CHANGES, &[]),
             watches_gone: metrics::counter(WATCH_GONE, &[]),
@@ -121,7 +123,9 @@ impl Watches {
     }
 
     pub(crate) fn start(&self) {
-        self.parts.spawn.spawn(Box::pin(Arc::clone(&self.notifier).run(Arc::clone(&self.log))));
+        self.parts
+            .spawn
+            .spawn(Box::pin(Arc::clone(&self.notifier).run(Arc::clone(&self.change_log))));
     }
 
     /// Starts a watch at `cursor`, or at the present. For every acknowledged write that begins

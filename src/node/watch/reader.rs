@@ -124,7 +124,10 @@ impl LogReader {
     ///
     /// # Errors
     /// Fails if the watch may have missed a change, or can no longer hear from enough members.
-    pub(super) async fn next(&mut self, deadline: Instant) -> Result<Vec<KeyChange>, WatchEnd> {
+    pub(super) async fn next_changes(
+        &mut self,
+        deadline: Instant,
+    ) -> Result<Vec<KeyChange>, WatchEnd> {
         if self.has_silent_member()
             && !self
                 .machine

@@ -35,7 +35,7 @@ impl Watches {
         let waiter = self.notifier.register(request.watched.clone());
         let mut position = request.from;
         loop {
-            let page = self.log.page(position, &request.watched);
+            let page = self.change_log.page(position, &request.watched);
             let must_reply = !page.reaches || page.more || !page.changes.is_empty();
             if must_reply || Instant::now() >= deadline {
                 return Ok(PeerReply::Changed(page));

@@ -11,7 +11,7 @@ use a3_types::limits::{CHANGES_BYTES_MAX, CHANGES_PAGE_MAX};
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use super::feed::{Feed, FeedEnd, Progress};
+use super::feed::{Feed, FeedEnd, ReaderProgress};
 use super::reader::{LogReader, POLL_TIMEOUT};
 use super::{WatchEnd, Watches};
 
@@ -33,7 +33,7 @@ pub(super) enum SharedReader {
 impl Watches {
     /// Returns the shared feed if it is running. Otherwise, starts it and returns `None` for now.
     pub(super) fn shared_feed(self: &Arc<Self>) -> Option<Arc<Feed>> {
-        let mut shared = self.shared.lock();
+        let mut shared = self.shared_reader.lock();
         match &*shared {
             SharedReader::Running(feed) => return Some(Arc::clone(feed)),
             SharedReader::Starting => {}
@@ -54,16 +54,16 @@ impl Watches {
             reader.machine.track_duplicates();
             let bytes_max = self.memory.feed_bytes(self.member_count());
             let feed = Feed::new(progress(&reader), Some(bytes_max));
-            *self.shared.lock() = SharedReader::Running(Arc::clone(&feed));
+            *self.shared_reader.lock() = SharedReader::Running(Arc::clone(&feed));
 
-            feed.end(match publish_changes(reader, &feed).await {
+            feed.close(match publish_changes(reader, &feed).await {
                 Err(WatchEnd::Stalled) => FeedEnd::Final(WatchEnd::Stalled),
                 // Each watch uses its own cursor to find out whether it can continue.
                 Ok(()) | Err(WatchEnd::Gone(_)) => FeedEnd::Detached,
             });
         }
 
-        *self.shared.lock() = SharedReader::Stopped;
+        *self.shared_reader.lock() = SharedReader::Stopped;
     }
 }
 
@@ -77,7 +77,7 @@ async fn publish_changes(mut reader: LogReader, feed: &Feed) -> Result<(), Watch
     while last_used_at.elapsed() < IDLE_TIMEOUT {
         let deadline =
             if changes.is_empty() { Instant::now() + POLL_TIMEOUT } else { next_batch_at };
-        changes.extend(reader.next(deadline).await?);
+        changes.extend(reader.next_changes(deadline).await?);
         repeats.extend(reader.machine.take_duplicates());
 
         let pending = changes.iter().chain(repeats.iter().map(|(change, _)| change));
@@ -99,8 +99,8 @@ async fn publish_changes(mut reader: LogReader, feed: &Feed) -> Result<(), Watch
     Ok(())
 }
 
-fn progress(reader: &LogReader) -> Progress {
-    Progress {
+fn progress(reader: &LogReader) -> ReaderProgress {
+    ReaderProgress {
         cursor: Arc::new(reader.machine.cursor()),
         busy_members: reader.machine.members_with_recent_changes(reader.now_ms()),
         last_sequence: reader.machine.last_sequence(),

@@ -119,7 +119,7 @@ impl MapRows {
                     existing.counted = true;
                 }
             }
-            HintRule::Kept => {}
+            HintRule::AlreadyStored => {}
             HintRule::Full => return ReplicaReply::Refused(Refusal::HintsFull),
         }
         ReplicaReply::Hinted

@@ -71,7 +71,7 @@ pub enum ListingState {
     /// [`ListingMachine::on_read`].
     Unsure(Key),
     /// The page is complete.
-    Met,
+    Complete,
     /// Some slots are unavailable.
     Failed,
 }
@@ -178,7 +178,7 @@ impl ListingMachine {
     pub fn start(&mut self, reachability: ReachabilityOf<'_>) -> Vec<ScanToSend> {
         let Some(position) = self.position.clone() else { return Vec::new() };
         self.sources.assign_all_slots(&self.ring, &position, reachability);
-        self.walk();
+        self.process_keys();
         self.next_requests()
     }
 
@@ -207,7 +207,7 @@ impl ListingMachine {
         reachability: ReachabilityOf<'_>,
     ) -> Vec<ScanToSend> {
         let Some(position) = self.position.clone() else { return Vec::new() };
-        let Some(source) = self.sources.get_mut(number).filter(|source| source.pending) else {
+        let Some(source) = self.sources.get_mut(number).filter(|source| source.awaits_reply) else {
             return Vec::new();
         };
 
@@ -228,7 +228,7 @@ impl ListingMachine {
                 }
             }
             Err(reason) => {
-                source.pending = false;
+                source.awaits_reply = false;
                 let slots = source.slots;
                 let failure = ScanFailure::Error(&reason);
                 self.sources.replace_failed_source(
@@ -242,7 +242,7 @@ impl ListingMachine {
             }
         }
 
-        self.walk();
+        self.process_keys();
         self.next_requests()
     }
 
@@ -254,7 +254,7 @@ impl ListingMachine {
         reachability: ReachabilityOf<'_>,
     ) -> Vec<ScanToSend> {
         let Some(position) = self.position.clone() else { return Vec::new() };
-        let Some(source) = self.sources.get(number).filter(|source| source.pending) else {
+        let Some(source) = self.sources.get(number).filter(|source| source.awaits_reply) else {
             return Vec::new();
         };
 
@@ -267,7 +267,7 @@ impl ListingMachine {
             &position,
             reachability,
         );
-        self.walk();
+        self.process_keys();
         self.next_requests()
     }
 
@@ -301,7 +301,7 @@ impl ListingMachine {
             Err(()) => self.add_to_page(unsure_key.key, None),
         }
 
-        self.walk();
+        self.process_keys();
         self.next_requests()
     }
 
@@ -309,10 +309,10 @@ impl ListingMachine {
         match &self.unresolved_key {
             _ if self.is_failed() => ListingState::Failed,
             Some(unsure_key) if !unsure_key.is_damaged && self.tombstone_checks_left == 0 => {
-                ListingState::Met
+                ListingState::Complete
             }
             Some(unsure_key) => ListingState::Unsure(unsure_key.key.clone()),
-            None if self.position.is_none() || self.is_full() => ListingState::Met,
+            None if self.position.is_none() || self.is_full() => ListingState::Complete,
             None => ListingState::Waiting,
         }
     }
@@ -337,8 +337,10 @@ impl ListingMachine {
     /// Returns the page of keys that have been listed so far.
     pub fn into_page(self) -> KeyPage {
         let coverage = self.coverage.min(self.sources.coverage());
-        let is_exhausted =
-            self.sources.active().all(|source| source.next.is_none() && source.entries.is_empty());
+        let is_exhausted = self
+            .sources
+            .active_sources()
+            .all(|source| source.next_position.is_none() && source.entries.is_empty());
         let is_last_page = is_exhausted && !self.is_failed() && self.unresolved_key.is_none();
 
         KeyPage {
@@ -374,20 +376,24 @@ impl ListingMachine {
     }
 
     /// Processes keys in order until the page is full or more input is needed.
-    fn walk(&mut self) {
+    fn process_keys(&mut self) {
         while self.unresolved_key.is_none()
             && !self.is_full()
             && self.position.is_some()
             && !self.is_failed()
         {
             // Every source has returned all of its keys before `bound`.
-            let bound = self.sources.active().filter_map(|source| source.next.clone()).min();
-            let heads = self.sources.active().filter_map(|source| source.entries.front());
+            let bound = self
+                .sources
+                .active_sources()
+                .filter_map(|source| source.next_position.clone())
+                .min();
+            let heads = self.sources.active_sources().filter_map(|source| source.entries.front());
             let next_key = heads.map(|entry| &entry.key).min().cloned();
             if let Some(key) = next_key
                 && bound.as_ref().is_none_or(|bound| key.as_bytes() < &bound[..])
             {
-                self.visit(key);
+                self.process_key(key);
                 continue;
             }
 
@@ -402,9 +408,9 @@ impl ListingMachine {
 
     /// Merges the copies of a key, and lists the key if the newest copy is live. If the copies are
     /// inconclusive, the listing pauses until the key has been read at quorum.
-    fn visit(&mut self, key: Key) {
+    fn process_key(&mut self, key: Key) {
         let may_be_deleted =
-            self.sources.active().any(|source| source.may_have_omitted(&key, &self.ring));
+            self.sources.active_sources().any(|source| source.may_have_omitted(&key, &self.ring));
         let KeyCopies { newest, any_live, any_damaged, skipping_sources } = self.pop_copies(&key);
         let is_live = newest.as_ref().is_some_and(|newest| newest.is_live(self.now));
 
@@ -501,7 +507,7 @@ impl ListingMachine {
         let request = &self.request;
         let mut scans = Vec::new();
         for (number, source) in self.sources.active_mut() {
-            if source.pending || !source.entries.is_empty() {
+            if source.awaits_reply || !source.entries.is_empty() {
                 continue;
             }
             source.omitted_tombstones_max = if omits_tombstones {
@@ -509,7 +515,7 @@ impl ListingMachine {
             } else {
                 0
             };
-            let Some(from) = source.next.clone() else { continue };
+            let Some(from) = source.next_position.clone() else { continue };
 
             let scan = ScanRequest {
                 slots: source.slots,
@@ -523,7 +529,7 @@ impl ListingMachine {
                 now: self.now,
                 omitted_max: source.omitted_tombstones_max,
             };
-            source.pending = true;
+            source.awaits_reply = true;
             scans.push(ScanToSend { number, to: source.node, scan });
         }
         scans

@@ -3,9 +3,9 @@
 //! Invariants:
 //! - Every available slot is scanned on a majority of each write set. Fallbacks may replace
 //!   unavailable home replicas, but at least one home replica of each set is scanned.
-//! - A source's entries are complete from the walk's position up to `next`, except for the keys
-//!   that were skipped after an entry marked `skips`. If such an entry is dropped, all later ones
-//!   are dropped too, and the source is scanned again from there.
+//! - A source's entries are complete from the walk's position up to `next_position`, except for the
+//!   keys that were skipped after an entry marked `skips`. If such an entry is dropped, all later
+//!   ones are dropped too, and the source is scanned again from there.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -36,8 +36,8 @@ pub(super) struct ScanSource {
     pub(super) slots: SlotSet,
     pub(super) entries: VecDeque<ScanEntry>,
     /// Where the next scan starts, or `None` if the node has returned all of its keys.
-    pub(super) next: Option<Bytes>,
-    pub(super) pending: bool,
+    pub(super) next_position: Option<Bytes>,
+    pub(super) awaits_reply: bool,
     /// How many live keys the node should return per common prefix before skipping the rest.
     pub(super) keys_per_prefix: u32,
     /// Whether any reply from this source has omitted tombstones.
@@ -52,8 +52,8 @@ impl ScanSource {
             node,
             slots,
             entries: VecDeque::new(),
-            next: Some(from),
-            pending: false,
+            next_position: Some(from),
+            awaits_reply: false,
             keys_per_prefix: 1,
             has_omitted_tombstones: false,
             omitted_tombstones_max: 0,
@@ -63,9 +63,9 @@ impl ScanSource {
     /// Buffers the entries of a reply. Entries before `position` are discarded, because the listing
     /// has already moved past them.
     pub(super) fn on_page(&mut self, page: ScanPage, ring: &Ring, position: &Bytes) {
-        self.pending = false;
+        self.awaits_reply = false;
         self.has_omitted_tombstones |= page.has_omitted;
-        self.next = page.next.map(|next| next.max(position.clone()));
+        self.next_position = page.next.map(|next| next.max(position.clone()));
         self.entries = page
             .entries
             .into_iter()
@@ -83,7 +83,7 @@ impl ScanSource {
     }
 
     /// Takes these slots away from the source.
-    fn unassign(&mut self, slots: SlotSet, ring: &Ring) {
+    fn unassign_slots(&mut self, slots: SlotSet, ring: &Ring) {
         for slot in slots.iter() {
             self.slots.remove(slot);
         }
@@ -113,7 +113,7 @@ impl ScanSource {
     }
 
     fn restart_from(&mut self, next: Bytes) {
-        self.next = Some(next);
+        self.next_position = Some(next);
         self.keys_per_prefix = self.keys_per_prefix.saturating_mul(2);
     }
 
@@ -121,14 +121,14 @@ impl ScanSource {
     pub(super) fn advance(&mut self, position: Option<&Bytes>) {
         let Some(position) = position else {
             self.entries.clear();
-            self.next = None;
+            self.next_position = None;
             return;
         };
 
         while self.entries.front().is_some_and(|entry| entry.key.as_bytes() < &position[..]) {
             self.entries.pop_front();
         }
-        if let Some(next) = &mut self.next
+        if let Some(next) = &mut self.next_position
             && *next < *position
         {
             *next = position.clone();
@@ -140,7 +140,7 @@ impl ScanSource {
 struct SlotQuorum {
     nodes: Nodes,
     /// Nodes whose scan of this slot has failed.
-    failed: Nodes,
+    failed_nodes: Nodes,
 }
 
 #[derive(Debug)]
@@ -148,9 +148,9 @@ pub(super) struct ScanSources {
     health_view: Arc<ClusterHealthView>,
     sources: Vec<ScanSource>,
     slots: Vec<SlotQuorum>,
-    missing: SlotSet,
+    missing_slots: SlotSet,
     coverage: Coverage,
-    failed: BTreeMap<NodeNum, String>,
+    failed_nodes: BTreeMap<NodeNum, String>,
 }
 
 impl ScanSources {
@@ -159,9 +159,9 @@ impl ScanSources {
             health_view,
             sources: Vec::new(),
             slots: vec![SlotQuorum::default(); Slot::COUNT],
-            missing: SlotSet::NONE,
+            missing_slots: SlotSet::NONE,
             coverage: Coverage::Strict,
-            failed: BTreeMap::new(),
+            failed_nodes: BTreeMap::new(),
         }
     }
 
@@ -178,7 +178,7 @@ impl ScanSources {
     }
 
     /// Returns the sources that are still responsible for at least one slot.
-    pub(super) fn active(&self) -> impl Iterator<Item = &ScanSource> {
+    pub(super) fn active_sources(&self) -> impl Iterator<Item = &ScanSource> {
         self.sources.iter().filter(|source| !source.slots.is_empty())
     }
 
@@ -187,7 +187,7 @@ impl ScanSources {
     }
 
     pub(super) fn missing_slots(&self) -> SlotSet {
-        self.missing
+        self.missing_slots
     }
 
     pub(super) fn coverage(&self) -> Coverage {
@@ -195,7 +195,7 @@ impl ScanSources {
     }
 
     pub(super) fn failures(&self) -> Vec<(NodeNum, String)> {
-        self.failed.iter().map(|(node, reason)| (*node, reason.clone())).collect()
+        self.failed_nodes.iter().map(|(node, reason)| (*node, reason.clone())).collect()
     }
 
     /// Chooses enough nodes to form a majority for every slot. Their scans start at `position`.
@@ -225,7 +225,7 @@ impl ScanSources {
         for slot in slots.iter() {
             let quorum = &mut self.slots[slot.index()];
             quorum.nodes.retain(|n| *n != node);
-            quorum.failed.push(node);
+            quorum.failed_nodes.push(node);
         }
 
         // Look for replacements. If the source has merely timed out, keep it for the slots that no
@@ -234,7 +234,7 @@ impl ScanSources {
         if failure == ScanFailure::Timeout {
             for slot in std::mem::take(&mut unavailable).iter() {
                 let quorum = &mut self.slots[slot.index()];
-                quorum.failed.retain(|n| *n != node);
+                quorum.failed_nodes.retain(|n| *n != node);
                 quorum.nodes.push(node);
             }
         }
@@ -246,10 +246,10 @@ impl ScanSources {
                 ScanFailure::Error(reason) => reason,
                 ScanFailure::Timeout => "no reply yet",
             };
-            self.failed.insert(node, reason.to_owned());
+            self.failed_nodes.insert(node, reason.to_owned());
         }
         if let Some(source) = self.sources.get_mut(number) {
-            source.unassign(unassigned_slots, ring);
+            source.unassign_slots(unassigned_slots, ring);
         }
         self.mark_missing(unavailable, ring);
     }
@@ -259,12 +259,12 @@ impl ScanSources {
             return;
         }
         for slot in unavailable.iter() {
-            self.missing.insert(slot);
+            self.missing_slots.insert(slot);
         }
 
         // A minority cannot prove that a key is absent, so ignore these slots entirely.
         for source in &mut self.sources {
-            source.unassign(unavailable, ring);
+            source.unassign_slots(unavailable, ring);
         }
     }
 
@@ -279,7 +279,8 @@ impl ScanSources {
         let members = ring.topology().members.iter().map(|member| member.node);
         let states: BTreeMap<NodeNum, Reachability> =
             members.map(|node| (node, reachability(node))).collect();
-        let mut nodes_in_use: BTreeSet<NodeNum> = self.active().map(|source| source.node).collect();
+        let mut nodes_in_use: BTreeSet<NodeNum> =
+            self.active_sources().map(|source| source.node).collect();
         let mut new_sources: BTreeMap<NodeNum, SlotSet> = BTreeMap::new();
         let mut unavailable = SlotSet::NONE;
 
@@ -295,7 +296,7 @@ impl ScanSources {
                 unavailable.insert(slot);
                 for node in placement.home_replicas() {
                     if states.get(&node).is_none_or(|state| *state == Reachability::Disconnected) {
-                        self.failed.entry(node).or_insert_with(|| "unreachable".to_owned());
+                        self.failed_nodes.entry(node).or_insert_with(|| "unreachable".to_owned());
                     }
                 }
                 continue;
@@ -352,7 +353,7 @@ fn choose_nodes(
     let mut nodes = quorum.nodes.clone();
     let initial_count = nodes.len();
     for node in candidates {
-        if state_of(&node) == Reachability::Disconnected || quorum.failed.contains(&node) {
+        if state_of(&node) == Reachability::Disconnected || quorum.failed_nodes.contains(&node) {
             continue;
         }
 

@@ -176,7 +176,7 @@ impl World {
         let mut in_flight = machine.start(&reachability);
         loop {
             let more = match machine.state() {
-                ListingState::Met => return Ok(machine.into_page()),
+                ListingState::Complete => return Ok(machine.into_page()),
                 ListingState::Failed => return Err(machine.missing_slots().iter().collect()),
                 ListingState::Unsure(key) => {
                     machine.on_read(Ok((self.truth.get(&key).cloned(), Coverage::Strict)))

@@ -50,7 +50,7 @@ const PROBES_TO_OVERRULE_GOSSIP: u32 = 4;
 /// The health of one peer. All `now_us` arguments must come from the same monotonic clock.
 #[derive(Clone, Copy, Debug)]
 pub struct PeerHealth {
-    down: bool,
+    is_down: bool,
     /// How many consecutive probes the peer has answered since gossip declared it down.
     replies_while_down: u32,
     is_slow: bool,
@@ -66,7 +66,7 @@ pub struct PeerHealth {
 impl Default for PeerHealth {
     fn default() -> Self {
         Self {
-            down: false,
+            is_down: false,
             replies_while_down: 0,
             is_slow: false,
             round_trip: RoundTrip::default(),
@@ -93,7 +93,7 @@ impl PeerHealth {
     }
 
     fn is_down(&self) -> bool {
-        self.down && self.replies_while_down < PROBES_TO_OVERRULE_GOSSIP
+        self.is_down && self.replies_while_down < PROBES_TO_OVERRULE_GOSSIP
     }
 
     pub fn round_trip(&self) -> &RoundTrip {
@@ -170,8 +170,8 @@ impl PeerHealth {
     /// its hang count and returns true.
     pub fn set_down(&mut self, down: bool) -> bool {
         let has_recovered = self.is_down() && !down;
-        if down != self.down {
-            self.down = down;
+        if down != self.is_down {
+            self.is_down = down;
             self.replies_while_down = 0;
         }
 

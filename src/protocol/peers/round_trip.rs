@@ -13,31 +13,31 @@ const PROBES_TO_LOWER_ESTIMATE: usize = 6;
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RoundTrip {
     /// The round-trip times of the most recent probes, newest first.
-    probes: [u32; PROBES_TO_LOWER_ESTIMATE],
-    count: usize,
-    ms: u32,
+    recent_probes: [u32; PROBES_TO_LOWER_ESTIMATE],
+    probe_count: usize,
+    estimate_ms: u32,
     best_ms: Option<u32>,
 }
 
 impl RoundTrip {
     pub fn on_probe(&mut self, took_ms: u32) {
-        self.probes.rotate_right(1);
-        self.probes[0] = took_ms;
-        self.count = (self.count + 1).min(PROBES_TO_LOWER_ESTIMATE);
+        self.recent_probes.rotate_right(1);
+        self.recent_probes[0] = took_ms;
+        self.probe_count = (self.probe_count + 1).min(PROBES_TO_LOWER_ESTIMATE);
         self.best_ms = Some(self.best_ms.map_or(took_ms, |best| best.min(took_ms)));
 
-        let samples = self.probes[..self.count].iter().copied();
-        if self.count < PROBES_TO_RAISE_ESTIMATE {
+        let samples = self.recent_probes[..self.probe_count].iter().copied();
+        if self.probe_count < PROBES_TO_RAISE_ESTIMATE {
             // The first probe includes the time to connect, so trust the fastest one.
-            self.ms = samples.min().unwrap_or(took_ms);
+            self.estimate_ms = samples.min().unwrap_or(took_ms);
             return;
         }
 
-        let mut last_three = [self.probes[0], self.probes[1], self.probes[2]];
+        let mut last_three = [self.recent_probes[0], self.recent_probes[1], self.recent_probes[2]];
         last_three.sort_unstable();
         let median = last_three[1];
         let slowest = samples.max().unwrap_or(took_ms);
-        self.ms = self.ms.max(median).min(slowest);
+        self.estimate_ms = self.estimate_ms.max(median).min(slowest);
     }
 
     /// Discards the probes after an outage, because they no longer describe the peer.
@@ -46,7 +46,7 @@ impl RoundTrip {
     }
 
     pub fn ms(&self) -> Option<u32> {
-        (self.count > 0).then_some(self.ms)
+        (self.probe_count > 0).then_some(self.estimate_ms)
     }
 
     /// Returns the shortest round-trip time ever measured.
@@ -56,10 +56,10 @@ impl RoundTrip {
 
     /// Whether the estimate may be about to change, so that the peer needs more probes.
     pub fn needs_more_probes(&self) -> bool {
-        let samples = &self.probes[..self.count];
+        let samples = &self.recent_probes[..self.probe_count];
         let shortest = samples.iter().copied().min().unwrap_or(0);
         let varies = samples.iter().any(|ms| PeerDistance::is_clearly_longer(*ms, shortest));
-        self.count < PROBES_TO_RAISE_ESTIMATE || varies
+        self.probe_count < PROBES_TO_RAISE_ESTIMATE || varies
     }
 }
 

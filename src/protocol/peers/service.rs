@@ -11,11 +11,11 @@ use crate::topology::slot_sources::SlotSources;
 /// What a member is able to do. Each variant includes the ones before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Ability {
-    Nothing,
-    Reads,
-    Writes,
+    Unavailable,
+    ServesReads,
+    ServesWrites,
     /// The member can also store hints for other members.
-    Hints,
+    StoresHints,
 }
 
 impl Ability {
@@ -23,24 +23,28 @@ impl Ability {
     pub fn for_node(node: NodeNum, health_view: &ClusterHealthView) -> Self {
         let has = |degradation| health_view.has_degradation(node, degradation);
         if has(Degradation::DiskFrozen) || has(Degradation::DiskFull) {
-            Self::Reads
+            Self::ServesReads
         } else if has(Degradation::HintsFull) {
-            Self::Writes
+            Self::ServesWrites
         } else {
-            Self::Hints
+            Self::StoresHints
         }
     }
 
     /// Returns what a member may do given its role in the topology. For example, a joining or
     /// leaving member may not store hints.
     pub fn allowed_by_topology(node: NodeNum, ring: &Ring) -> Self {
-        if ring.topology().transient_member() == Some(node) { Self::Writes } else { Self::Hints }
+        if ring.topology().transient_member() == Some(node) {
+            Self::ServesWrites
+        } else {
+            Self::StoresHints
+        }
     }
 
     /// Like [`Self::for_node`], but treats a slow member as down, since it may not respond in time.
     pub fn for_node_unless_slow(node: NodeNum, health_view: &ClusterHealthView) -> Self {
         if health_view.has_degradation(node, Degradation::Slow) {
-            Self::Nothing
+            Self::Unavailable
         } else {
             Self::for_node(node, health_view)
         }
@@ -49,10 +53,14 @@ impl Ability {
 
 /// Whether a plain write can reach a quorum, using hints if necessary.
 pub fn can_serve_writes(placement: &Placement, ability: impl Fn(NodeNum) -> Ability) -> bool {
-    let takes_hints = |node: &NodeNum| ability(*node) == Ability::Hints;
+    let takes_hints = |node: &NodeNum| ability(*node) == Ability::StoresHints;
     let fallbacks = |set: &WriteSet| placement.fallbacks_of(set).filter(takes_hints).count();
-    placement.can_read(|node| ability(node) >= Ability::Reads)
-        && placement.meets_with(Level::Quorum, |node| ability(node) >= Ability::Writes, fallbacks)
+    placement.can_read(|node| ability(node) >= Ability::ServesReads)
+        && placement.meets_with(
+            Level::Quorum,
+            |node| ability(node) >= Ability::ServesWrites,
+            fallbacks,
+        )
 }
 
 /// Whether a conditional write can reach a majority of the home replicas.
@@ -60,7 +68,7 @@ pub fn can_serve_conditional_writes(
     placement: &Placement,
     ability: impl Fn(NodeNum) -> Ability,
 ) -> bool {
-    placement.meets(Level::Quorum, |node| ability(node) >= Ability::Writes)
+    placement.meets(Level::Quorum, |node| ability(node) >= Ability::ServesWrites)
 }
 
 /// How many slots would become unavailable if a member stopped.
@@ -76,8 +84,9 @@ pub struct StopCost {
 
 impl StopCost {
     pub fn compute(ring: &Ring, stopping: NodeNum, ability: impl Fn(NodeNum) -> Ability) -> Self {
-        let ability_after = |node| if node == stopping { Ability::Nothing } else { ability(node) };
-        let is_healthy = |node| node == stopping || ability(node) >= Ability::Writes;
+        let ability_after =
+            |node| if node == stopping { Ability::Unavailable } else { ability(node) };
+        let is_healthy = |node| node == stopping || ability(node) >= Ability::ServesWrites;
 
         let mut cost = Self::default();
         for placement in Slot::all().map(|slot| ring.placement(slot)) {
@@ -133,7 +142,8 @@ impl ChangeCost {
 fn blocking_members(ring: &Ring, ability: impl Fn(NodeNum) -> Ability) -> BTreeSet<NodeNum> {
     let topology = ring.topology();
     let members = topology.members.iter().map(|member| member.node);
-    let (down, up): (BTreeSet<_>, _) = members.partition(|node| ability(*node) == Ability::Nothing);
+    let (down, up): (BTreeSet<_>, _) =
+        members.partition(|node| ability(*node) == Ability::Unavailable);
     let dead_leaver = topology.leaving_member().filter(|node| down.contains(node));
 
     let mut blockers = BTreeSet::new();
@@ -166,7 +176,7 @@ mod tests {
 
     fn may_stop_n1(members: u16, copies: u8, n2: Ability) -> bool {
         let ring = Ring::new(Arc::new(initial_topology(members, copies)));
-        let ability = |node| if node == NodeNum(2) { n2 } else { Ability::Hints };
+        let ability = |node| if node == NodeNum(2) { n2 } else { Ability::StoresHints };
         StopCost::compute(&ring, NodeNum(1), ability).is_acceptable()
     }
 
@@ -184,13 +194,13 @@ mod tests {
             let during = Ring::new(Arc::new(begin(before.topology(), &request).unwrap()));
             let cost_if = |of_n3| {
                 ChangeCost::compute(&before, &during, |node| {
-                    if node == n3 { of_n3 } else { Ability::Hints }
+                    if node == n3 { of_n3 } else { Ability::StoresHints }
                 })
             };
 
-            let cost = cost_if(Ability::Nothing);
+            let cost = cost_if(Ability::Unavailable);
             assert_eq!(
-                cost_if(Ability::Reads).stopped_slots > 0,
+                cost_if(Ability::ServesReads).stopped_slots > 0,
                 stops,
                 "a full disk, {request:?}"
             );
@@ -205,14 +215,14 @@ mod tests {
     #[test]
     fn node_may_stop_if_the_others_can_do_without_it() {
         for (members, copies, n2, may_stop) in [
-            (3, 3, Ability::Hints, true),
-            (3, 3, Ability::Reads, false),
-            (5, 3, Ability::Nothing, false),
-            (5, 5, Ability::Nothing, true),
-            (3, 2, Ability::Hints, true),
-            (3, 2, Ability::Writes, false),
-            (2, 2, Ability::Hints, false),
-            (3, 1, Ability::Hints, false),
+            (3, 3, Ability::StoresHints, true),
+            (3, 3, Ability::ServesReads, false),
+            (5, 3, Ability::Unavailable, false),
+            (5, 5, Ability::Unavailable, true),
+            (3, 2, Ability::StoresHints, true),
+            (3, 2, Ability::ServesWrites, false),
+            (2, 2, Ability::StoresHints, false),
+            (3, 1, Ability::StoresHints, false),
         ] {
             assert_eq!(may_stop_n1(members, copies, n2), may_stop, "{members}, {copies}, {n2:?}");
         }

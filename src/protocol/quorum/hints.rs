@@ -12,20 +12,20 @@ pub(super) struct WriteHint {
     pub(super) target: NodeNum,
     pub(super) holder: NodeNum,
     /// Whether this hint counts toward the write's quorum.
-    pub(super) counted: bool,
+    pub(super) counts_toward_quorum: bool,
     /// Whether the holder has confirmed that the hint is on disk.
     pub(super) is_stored: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct WriteHints {
-    pub(super) sent: SmallVec<[WriteHint; 2]>,
+    pub(super) sent_hints: SmallVec<[WriteHint; 2]>,
     /// The original, best-effort requests for hints that were later resent to count toward the
     /// quorum. Even if a fallback rejects the second request, it may have stored the first one and
     /// may still deliver it.
-    pub(super) promoted: Vec<WriteHint>,
+    pub(super) promoted_hints: Vec<WriteHint>,
     /// Fallbacks that did not store a hint, and why.
-    pub(super) refused: Vec<(NodeNum, ReplyError)>,
+    pub(super) failed_fallbacks: Vec<(NodeNum, ReplyError)>,
 }
 
 impl WriteHints {
@@ -38,27 +38,27 @@ impl WriteHints {
         reply: &ReplicaResult,
     ) {
         let matches_request =
-            |h: &WriteHint| (h.target, h.holder, h.counted) == (target, from, counted);
-        let mut hints = self.sent.iter_mut().chain(&mut self.promoted);
+            |h: &WriteHint| (h.target, h.holder, h.counts_toward_quorum) == (target, from, counted);
+        let mut hints = self.sent_hints.iter_mut().chain(&mut self.promoted_hints);
         let Some(hint) = hints.find(|hint| matches_request(hint)) else { return };
 
         if let Ok(ReplicaReply::Hinted) = reply {
             hint.is_stored = true;
-        } else if let Some(index) = self.promoted.iter().position(matches_request) {
-            self.promoted.remove(index);
+        } else if let Some(index) = self.promoted_hints.iter().position(matches_request) {
+            self.promoted_hints.remove(index);
         } else {
-            self.sent.retain(|hint| !matches_request(hint));
-            self.refused.push((from, ReplyError::from_result(reply)));
+            self.sent_hints.retain(|hint| !matches_request(hint));
+            self.failed_fallbacks.push((from, ReplyError::from_result(reply)));
         }
     }
 
     pub(super) fn has_refused(&self, node: NodeNum) -> bool {
-        self.refused.iter().any(|(fallback, _)| *fallback == node)
+        self.failed_fallbacks.iter().any(|(fallback, _)| *fallback == node)
     }
 
     /// Returns the hints that are stored or still in flight.
     pub(super) fn possibly_stored(&self) -> impl Iterator<Item = &WriteHint> {
-        self.sent.iter().chain(&self.promoted)
+        self.sent_hints.iter().chain(&self.promoted_hints)
     }
 
     /// Whether any hint is still awaiting a reply.
@@ -75,7 +75,8 @@ impl WriteHints {
         has_copy: impl Fn(NodeNum) -> bool,
     ) -> usize {
         let mut disks: SmallVec<[NodeNum; 4]> = SmallVec::new();
-        for hint in self.sent.iter().filter(|hint| set.contains(&hint.target) && counts(hint)) {
+        for hint in self.sent_hints.iter().filter(|hint| set.contains(&hint.target) && counts(hint))
+        {
             let is_holder_counted = set.contains(&hint.holder) && has_copy(hint.holder);
             if !has_copy(hint.target) && !is_holder_counted && !disks.contains(&hint.holder) {
                 disks.push(hint.holder);

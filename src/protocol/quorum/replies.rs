@@ -87,7 +87,7 @@ impl<T> Replies<T> {
     pub fn start(&mut self, reachability: ReachabilityOf<'_>) -> SmallVec<[NodeNum; 4]> {
         let mut recipients = self.send_to_home_replicas(reachability);
         if self.state() == QuorumState::Failed {
-            self.cancel();
+            self.cancel_pending();
             recipients.clear();
         }
         recipients
@@ -121,7 +121,7 @@ impl<T> Replies<T> {
     }
 
     /// Marks all pending requests as never sent.
-    pub(super) fn cancel(&mut self) {
+    pub(super) fn cancel_pending(&mut self) {
         for (_, reply) in self.by_node.iter_mut().filter(|(_, reply)| reply.may_still_arrive()) {
             *reply = Reply::Failed(ReplyError::NotAsked);
         }
@@ -174,9 +174,9 @@ impl<T> Replies<T> {
 
     /// Returns whether a majority of every write set has replied, regardless of what they said.
     pub fn state(&self) -> QuorumState {
-        if self.meets(Level::Quorum, |reply| matches!(reply, Reply::Given(_))) {
+        if self.meets_level(Level::Quorum, |reply| matches!(reply, Reply::Given(_))) {
             QuorumState::Met
-        } else if self.meets(Level::Quorum, |reply| !matches!(reply, Reply::Failed(_))) {
+        } else if self.meets_level(Level::Quorum, |reply| !matches!(reply, Reply::Failed(_))) {
             QuorumState::Waiting
         } else {
             QuorumState::Failed
@@ -205,15 +205,16 @@ impl<T> Replies<T> {
 
     /// Whether a majority can be reached only by waiting for a slow replica.
     pub(crate) fn needs_slow_replica(&self) -> bool {
-        !self.meets(Level::Quorum, |reply| matches!(reply, Reply::Given(_) | Reply::Pending))
+        !self.meets_level(Level::Quorum, |reply| matches!(reply, Reply::Given(_) | Reply::Pending))
     }
 
     /// Whether the replies that satisfy `counts` meet the consistency level in every write set.
-    pub(super) fn meets(&self, level: Level, counts: impl Fn(&Reply<T>) -> bool) -> bool {
+    pub(super) fn meets_level(&self, level: Level, counts: impl Fn(&Reply<T>) -> bool) -> bool {
         self.meets_with(level, counts, |_| 0)
     }
 
-    /// Like [`Self::meets`], but also counts the `fallbacks` that stand in for each write set.
+    /// Like [`Self::meets_level`], but also counts the `fallbacks` that stand in for each write
+    /// set.
     pub(super) fn meets_with(
         &self,
         level: Level,

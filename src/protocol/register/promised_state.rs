@@ -15,7 +15,7 @@ pub(super) struct PromisedState<'a> {
     /// The results recorded under idempotency keys, which are returned to retried requests.
     recent_results: Cow<'a, IdempotencyHistory>,
     /// The newest record that any of these replicas has stored for the key.
-    pub(super) row: Option<&'a Record>,
+    pub(super) newest_record: Option<&'a Record>,
     pub(super) floor_version: Version,
     pub(super) floor_ballot: Ballot,
 }
@@ -30,7 +30,7 @@ impl<'a> PromisedState<'a> {
         let floor_version = all().map(|p| p.floor.version).max().unwrap_or_default();
         let latest = all().filter_map(|p| p.accepted.as_ref()).max_by_key(|a| a.ballot);
         let accepted = latest.filter(|a| a.ballot >= floor_ballot);
-        let row = all()
+        let newest_record = all()
             .filter_map(|p| p.record.as_ref())
             .reduce(|a, b| if b.supersedes(a) { b } else { a });
 
@@ -43,7 +43,8 @@ impl<'a> PromisedState<'a> {
                 // been purged too. In that case, keep only the unexpired results. They are still
                 // valid, because a state is never purged before the results that it invalidated
                 // have expired.
-                let is_current_row = row.is_some() && state.record.as_ref() == row;
+                let is_current_row =
+                    newest_record.is_some() && state.record.as_ref() == newest_record;
                 if state.version() > floor_version || is_current_row {
                     Cow::Borrowed(&state.recent)
                 } else {
@@ -53,11 +54,18 @@ impl<'a> PromisedState<'a> {
             _ => Cow::Owned(IdempotencyHistory::NONE),
         };
 
-        Self { accepted, recent_results: recent, row, floor_version, floor_ballot, promises }
+        Self {
+            accepted,
+            recent_results: recent,
+            newest_record,
+            floor_version,
+            floor_ballot,
+            promises,
+        }
     }
 
     fn row_version(&self) -> Version {
-        self.row.map_or_else(Version::default, |row| row.version)
+        self.newest_record.map_or_else(Version::default, |row| row.version)
     }
 
     /// Returns the accepted state if its record is newer than all stored copies of the key.
@@ -79,8 +87,8 @@ impl<'a> PromisedState<'a> {
     }
 
     /// Returns the record against which conditions are evaluated.
-    pub(super) fn base(&self) -> Option<&'a Record> {
-        self.unwritten_state().map_or(self.row, |a| a.record.as_ref())
+    pub(super) fn base_record(&self) -> Option<&'a Record> {
+        self.unwritten_state().map_or(self.newest_record, |a| a.record.as_ref())
     }
 
     pub(super) fn recent_results(&self) -> &IdempotencyHistory {
@@ -98,7 +106,7 @@ impl<'a> PromisedState<'a> {
     }
 
     pub(super) fn is_unanimous(&self) -> bool {
-        self.promises.iter().all(|(_, p)| p.record.as_ref() == self.row)
+        self.promises.iter().all(|(_, p)| p.record.as_ref() == self.newest_record)
     }
 
     pub(super) fn holders(&self, record: &Record) -> SmallVec<[NodeNum; 4]> {

@@ -66,13 +66,13 @@ const BACKOFF_MAX_MS: u64 = 30_000;
 struct HintTarget {
     is_running: bool,
     route: HintRoute,
-    failures: u32,
+    failure_count: u32,
     retry_at_ms: u64,
 }
 
 impl HintTarget {
     fn reset_backoff(&mut self) {
-        self.failures = 0;
+        self.failure_count = 0;
         self.retry_at_ms = 0;
     }
 }
@@ -122,8 +122,8 @@ impl HandoffSchedule {
             target.reset_backoff();
         } else {
             // Exponential backoff with jitter.
-            let wait_ms = BACKOFF_MAX_MS.min(BACKOFF_MIN_MS << target.failures.min(16));
-            target.failures = target.failures.saturating_add(1);
+            let wait_ms = BACKOFF_MAX_MS.min(BACKOFF_MIN_MS << target.failure_count.min(16));
+            target.failure_count = target.failure_count.saturating_add(1);
             target.retry_at_ms = now_ms + wait_ms / 2 + random % (wait_ms / 2 + 1);
         }
     }

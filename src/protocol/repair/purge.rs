@@ -145,7 +145,7 @@ pub fn has_unfinished_write(
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PurgeAction {
     /// No tombstone is old enough to be purged.
-    Nothing,
+    NothingToPurge,
     /// Resend this floor, because some home replica has not stored it yet.
     Complete(Floor),
     /// Wait, because the current floor reached all replicas too recently to be raised again.
@@ -203,7 +203,7 @@ impl ReplicatedFloors {
 
         let oldest_tombstone = replies.iter().filter_map(|(_, _, oldest)| *oldest).min();
         if oldest_tombstone.is_none_or(|written| written > grace_cutoff) {
-            PurgeAction::Nothing
+            PurgeAction::NothingToPurge
         } else if seal < completed_at || seal <= floor.written {
             PurgeAction::Wait
         } else {
@@ -395,8 +395,8 @@ mod tests {
         };
 
         // The complete floor is recorded all the same.
-        assert_eq!(next(100, [None, None], 60), PurgeAction::Nothing);
-        assert_eq!(next(110, [Some(Hlc(81)), None], 80), PurgeAction::Nothing);
+        assert_eq!(next(100, [None, None], 60), PurgeAction::NothingToPurge);
+        assert_eq!(next(110, [Some(Hlc(81)), None], 80), PurgeAction::NothingToPurge);
         assert_eq!(next(110, [Some(Hlc(81)), Some(Hlc(80))], 80), PurgeAction::Raise(floor(4, 1)));
     }
 

@@ -105,12 +105,12 @@ struct DiscoveredPeer {
 /// is the time since the node started.
 #[derive(Debug)]
 pub struct BootstrapMachine {
-    me: Announcement,
+    own_announcement: Announcement,
     peers: BTreeMap<NodeInstance, DiscoveredPeer>,
     /// Addresses that other nodes reported, and when they last did.
     reported_addresses: BTreeMap<String, Duration>,
     /// Addresses whose last request failed, with the reason.
-    failures: BTreeMap<String, String>,
+    failed_addresses: BTreeMap<String, String>,
     /// Addresses at which this node reached itself.
     own_addresses: BTreeSet<String>,
     /// Addresses of nodes that know of an existing cluster, and when we last heard from them.
@@ -119,13 +119,13 @@ pub struct BootstrapMachine {
 }
 
 impl BootstrapMachine {
-    pub fn new(me: Announcement) -> Self {
-        let own_addresses = BTreeSet::from([me.mesh_address.clone()]);
+    pub fn new(own_announcement: Announcement) -> Self {
+        let own_addresses = BTreeSet::from([own_announcement.mesh_address.clone()]);
         Self {
-            me,
+            own_announcement,
             peers: BTreeMap::new(),
             reported_addresses: BTreeMap::new(),
-            failures: BTreeMap::new(),
+            failed_addresses: BTreeMap::new(),
             own_addresses,
             members: BTreeMap::new(),
             has_seen_cluster: false,
@@ -136,7 +136,7 @@ impl BootstrapMachine {
     /// be stale, and only a reply proves that the other node is still alive.
     pub fn on_announcement(&mut self, other: Announcement, now: Duration) {
         self.reported_addresses.insert(other.mesh_address.clone(), now);
-        if other.node != self.me.node && self.find_conflict(&other).is_none() {
+        if other.node != self.own_announcement.node && self.find_conflict(&other).is_none() {
             self.record_announcement(other, now);
         }
     }
@@ -151,18 +151,18 @@ impl BootstrapMachine {
         announcements: Vec<Announcement>,
         now: Duration,
     ) -> Result<(), BootstrapConflict> {
-        self.failures.remove(address);
+        self.failed_addresses.remove(address);
         let Some(responder) = announcements.first().cloned() else { return Ok(()) };
-        if responder.instance == self.me.instance {
+        if responder.instance == self.own_announcement.instance {
             self.own_addresses.insert(address.to_owned());
             return Ok(());
         }
 
-        if responder.node == self.me.node {
+        if responder.node == self.own_announcement.node {
             return Err(BootstrapConflict::SameNumber {
-                node: self.me.node,
-                mine: self.me.instance,
-                here: self.me.mesh_address.clone(),
+                node: self.own_announcement.node,
+                mine: self.own_announcement.instance,
+                here: self.own_announcement.mesh_address.clone(),
                 other: responder.instance,
                 there: responder.mesh_address,
             });
@@ -181,7 +181,7 @@ impl BootstrapMachine {
 
     /// Records that a request to an address failed or timed out.
     pub fn on_failure(&mut self, address: &str, reason: String) {
-        self.failures.insert(address.to_owned(), reason);
+        self.failed_addresses.insert(address.to_owned(), reason);
     }
 
     /// Records that the node at `address` knows of an existing cluster.
@@ -199,7 +199,7 @@ impl BootstrapMachine {
 
     /// Forgets failures at addresses that are no longer in use, for example after a DNS change.
     pub fn retain_failures(&mut self, addresses: &BTreeSet<String>) {
-        self.failures.retain(|address, _| addresses.contains(address));
+        self.failed_addresses.retain(|address, _| addresses.contains(address));
     }
 
     fn record_announcement(&mut self, other: Announcement, now: Duration) -> &mut DiscoveredPeer {
@@ -215,10 +215,10 @@ impl BootstrapMachine {
     }
 
     fn find_conflict(&self, other: &Announcement) -> Option<BootstrapConflict> {
-        let (setting, mine, theirs) = if self.me.cluster_size != other.cluster_size {
-            ("CLUSTER_SIZE", self.me.cluster_size.into(), other.cluster_size.into())
-        } else if self.me.rf != other.rf {
-            ("REPLICATION_FACTOR", self.me.rf.into(), other.rf.into())
+        let (setting, mine, theirs) = if self.own_announcement.cluster_size != other.cluster_size {
+            ("CLUSTER_SIZE", self.own_announcement.cluster_size.into(), other.cluster_size.into())
+        } else if self.own_announcement.rf != other.rf {
+            ("REPLICATION_FACTOR", self.own_announcement.rf.into(), other.rf.into())
         } else {
             return None;
         };
@@ -240,7 +240,7 @@ impl BootstrapMachine {
 
     /// Returns this node's announcement, followed by those of its peers.
     pub fn announcements(&self) -> Vec<Announcement> {
-        std::iter::once(&self.me)
+        std::iter::once(&self.own_announcement)
             .chain(self.peers.values().map(|peer| &peer.announcement))
             .cloned()
             .collect()
@@ -253,12 +253,12 @@ impl BootstrapMachine {
     /// That node needs the lists to propose the cluster, and the other nodes discover each other
     /// through it.
     pub fn reply_to(&self, sender: NodeNum) -> Vec<Announcement> {
-        let lower = sender.min(self.me.node);
+        let lower = sender.min(self.own_announcement.node);
         let involves_lowest = self.peers.keys().next().is_none_or(|(lowest, _)| lower <= *lowest);
         if involves_lowest || self.peers.len() < LARGE_CLUSTER_PEERS_MIN {
             self.announcements()
         } else {
-            vec![self.me.clone()]
+            vec![self.own_announcement.clone()]
         }
     }
 
@@ -282,10 +282,13 @@ impl BootstrapMachine {
         // Only a loopback address is certain to point to this node. A DNS name or a load balancer
         // may lead to a different node next time.
         let is_own = |seed: &String| {
-            *seed == self.me.mesh_address
+            *seed == self.own_announcement.mesh_address
                 || (self.own_addresses.contains(seed) && is_loopback(seed))
         };
-        if self.me.cluster_size != 1 || self.has_seen_cluster || !seeds.iter().all(is_own) {
+        if self.own_announcement.cluster_size != 1
+            || self.has_seen_cluster
+            || !seeds.iter().all(is_own)
+        {
             return None;
         }
 
@@ -298,10 +301,10 @@ impl BootstrapMachine {
     /// announcements. For single-node clusters, see [`Self::solo_bootstrap_delay`].
     pub fn founders_to_propose(&self, now: Duration) -> Option<Vec<Announcement>> {
         let instances: BTreeSet<NodeInstance> =
-            self.peers.keys().copied().chain([self.me.node_instance()]).collect();
+            self.peers.keys().copied().chain([self.own_announcement.node_instance()]).collect();
         let numbers: BTreeSet<NodeNum> = instances.iter().map(|(node, _)| *node).collect();
 
-        let is_complete = instances.len() == usize::from(self.me.cluster_size)
+        let is_complete = instances.len() == usize::from(self.own_announcement.cluster_size)
             && numbers.len() == instances.len()
             && instances.len() > 1
             && self.members.is_empty();
@@ -310,7 +313,7 @@ impl BootstrapMachine {
                 now.saturating_sub(*received_at) < ANNOUNCEMENT_TTL && *listed == instances
             })
         });
-        let is_proposer = numbers.first() == Some(&self.me.node);
+        let is_proposer = numbers.first() == Some(&self.own_announcement.node);
         if !is_complete || !all_agree || !is_proposer {
             return None;
         }
@@ -324,14 +327,15 @@ impl BootstrapMachine {
     /// text is worded to follow the name of the node.
     pub fn waiting_reason(&self) -> String {
         let mut text = self.describe_blocker();
-        for (address, reason) in &self.failures {
+        for (address, reason) in &self.failed_addresses {
             text.push_str(&format!("; {address} {reason}"));
         }
         text
     }
 
     fn describe_blocker(&self) -> String {
-        let mut by_number = BTreeMap::from([(self.me.node, vec![&self.me])]);
+        let mut by_number =
+            BTreeMap::from([(self.own_announcement.node, vec![&self.own_announcement])]);
         for peer in self.peers.values() {
             by_number.entry(peer.announcement.node).or_default().push(&peer.announcement);
         }
@@ -354,7 +358,7 @@ impl BootstrapMachine {
             );
         }
 
-        let size = usize::from(self.me.cluster_size);
+        let size = usize::from(self.own_announcement.cluster_size);
         let names = format_nodes(by_number.keys());
         if size < 2 {
             "is waiting for a seed that already belongs to a cluster (a node with other nodes in \

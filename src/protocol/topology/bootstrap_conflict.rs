@@ -5,16 +5,19 @@ use a3_types::{ClusterId, Epoch, InstanceId, NodeNum};
 /// Why this node cannot start. Nothing was stored.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BootstrapConflict {
+    /// Two instances were started with the same node number.
     #[error(
         "two nodes were started as {node}: instance {mine} at {here} (this one) and instance \
          {other} at {there}; stop one of them, or give it a different NODE_NUM"
     )]
     SameNumber { node: NodeNum, mine: InstanceId, here: String, other: InstanceId, there: String },
+    /// The founding members disagree on a setting.
     #[error(
         "{setting} differs: {mine} here and {other} at {who} ({there}); nodes that bootstrap a \
          cluster together need the same value"
     )]
     Mismatch { setting: &'static str, mine: u64, other: u64, who: NodeNum, there: String },
+    /// Another instance has replaced the one in this data directory.
     #[error(
         "cluster {cluster} has {node} as instance {listed} at {there}, but this data directory \
          belongs to instance {mine}; start {node} with the data directory of instance {listed}"
@@ -26,6 +29,7 @@ pub enum BootstrapConflict {
         there: String,
         mine: InstanceId,
     },
+    /// The instance that this restored node should replace is still alive.
     #[error(
         "{node} was restored from a backup as a new instance, but the old instance is still \
          alive: {why}; start only one of them"
@@ -53,11 +57,13 @@ pub enum BootstrapConflict {
         there: String,
         members: String,
     },
+    /// There is no member to replace with this node number.
     #[error(
         "cluster {cluster} has no member {node} to replace; its members are {members}. Specify \
          one of those, or add {node} as a new member with a3 join --node-num {}", node.0
     )]
     NumberFree { cluster: ClusterId, node: NodeNum, members: String },
+    /// A peer belongs to a different cluster than this data directory.
     #[error(
         "this data directory belongs to cluster {mine}, but {there} belongs to cluster {theirs}; \
          check SEEDS and DATA_DIR. To join that cluster, this node needs an empty data directory"
@@ -68,11 +74,13 @@ pub enum BootstrapConflict {
          database back before starting the node"
     )]
     DatabaseLost { cluster: ClusterId },
+    /// The cluster needs more nodes, but no seeds are configured.
     #[error(
         "CLUSTER_SIZE is {cluster_size}, but there are no SEEDS to find the other nodes; set \
          SEEDS, or CLUSTER_SIZE=1 for a cluster with one node"
     )]
     Alone { cluster_size: u16 },
+    /// This node has already accepted a bootstrap proposal with other members.
     #[error(
         "this data directory already agreed to bootstrap a cluster with {members} and may belong \
          to it; list those nodes in SEEDS, or move the data directory aside"

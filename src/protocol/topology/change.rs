@@ -36,17 +36,21 @@ pub enum TopologyRequest {
 pub enum InvalidChange {
     #[error("{0} is not a member")]
     NotAMember(NodeNum),
+    /// The node that wants to join is already a member.
     #[error("{0} is already a member")]
     Member(NodeNum),
     #[error("the change would have no effect")]
     NoEffect,
+    /// Another topology change is in progress.
     #[error("another topology change is in progress: {0}")]
     UnderWay(String),
+    /// There would be too few members for the replication factor.
     #[error(
         "{rf} copies of each key need {rf} members that can hold slots, but the cluster would have \
          only {left}"
     )]
     TooFew { rf: u8, left: usize },
+    /// Without the leaving member, there would be too few for the replication factor.
     #[error(
         "{rf} copies of each key need {rf} members, so {node} cannot leave: start it again. \
          If its disk is lost, run {command}"
@@ -79,7 +83,7 @@ pub enum InvalidChange {
     #[error("the cluster has run out of writer numbers")]
     WritersExhausted,
     #[error("a recovery cannot be aborted; it finishes once all copies have been restored")]
-    Recovery,
+    RecoveryNotAbortable,
 }
 
 /// Starts a topology change, and returns the next topology, in which that change is pending.
@@ -92,7 +96,7 @@ pub fn begin(topology: &Topology, request: &TopologyRequest) -> Result<Topology,
     }
 
     let mut next = topology.clone();
-    let change = apply(&mut next, request)?;
+    let change = apply_request(&mut next, request)?;
     next.epoch = Epoch(topology.epoch.0 + 1);
     next.moving = Some(PendingChange {
         since: next.epoch,
@@ -136,7 +140,10 @@ pub fn begin_dead_member_removal(
 }
 
 /// Applies the request to the members and the replication factor. The caller then plans the ring.
-fn apply(next: &mut Topology, request: &TopologyRequest) -> Result<TopologyChange, InvalidChange> {
+fn apply_request(
+    next: &mut Topology,
+    request: &TopologyRequest,
+) -> Result<TopologyChange, InvalidChange> {
     let index_of_member = |next: &Topology, node: NodeNum| {
         next.members
             .binary_search_by_key(&node, |m| m.node)
@@ -144,7 +151,7 @@ fn apply(next: &mut Topology, request: &TopologyRequest) -> Result<TopologyChang
     };
 
     match request {
-        TopologyRequest::Join(newcomer) => join(next, newcomer),
+        TopologyRequest::Join(newcomer) => add_member(next, newcomer),
         TopologyRequest::Leave(node) => {
             index_of_member(next, *node).map(|_| TopologyChange::Leave { node: *node })
         }
@@ -202,7 +209,10 @@ fn apply(next: &mut Topology, request: &TopologyRequest) -> Result<TopologyChang
     }
 }
 
-fn join(next: &mut Topology, newcomer: &Announcement) -> Result<TopologyChange, InvalidChange> {
+fn add_member(
+    next: &mut Topology,
+    newcomer: &Announcement,
+) -> Result<TopologyChange, InvalidChange> {
     let is_duplicate = |m: &Member| m.node == newcomer.node || m.instance == newcomer.instance;
     if next.members.iter().any(is_duplicate) {
         return Err(InvalidChange::Member(newcomer.node));

@@ -165,14 +165,20 @@ pub struct VoteRound {
     ballot: Ballot,
     quorum_size: usize,
     voters: BTreeSet<NodeNum>,
-    accepted: Option<(Ballot, Topology)>,
+    highest_accepted: Option<(Ballot, Topology)>,
     preempted_by: Option<Ballot>,
 }
 
 impl VoteRound {
     pub fn new(topology: &Topology, ballot: Ballot) -> Self {
         let quorum_size = majority(topology.voters().count());
-        Self { ballot, quorum_size, voters: BTreeSet::new(), accepted: None, preempted_by: None }
+        Self {
+            ballot,
+            quorum_size,
+            voters: BTreeSet::new(),
+            highest_accepted: None,
+            preempted_by: None,
+        }
     }
 
     pub fn on_vote(&mut self, from: NodeNum, vote: Vote) {
@@ -183,9 +189,9 @@ impl VoteRound {
         }
 
         if let Some(accepted) = vote.accepted
-            && self.accepted.as_ref().is_none_or(|(ballot, _)| *ballot < accepted.0)
+            && self.highest_accepted.as_ref().is_none_or(|(ballot, _)| *ballot < accepted.0)
         {
-            self.accepted = Some(accepted);
+            self.highest_accepted = Some(accepted);
         }
     }
 
@@ -197,7 +203,7 @@ impl VoteRound {
     /// Returns the topology to propose once a majority has promised. A previously accepted topology
     /// may already have been chosen, so it takes precedence over the proposer's own.
     pub fn proposal(self, own: Option<Topology>) -> Option<Topology> {
-        self.accepted.map(|(_, topology)| topology).or(own)
+        self.highest_accepted.map(|(_, topology)| topology).or(own)
     }
 
     /// Returns the highest competing ballot that a voter has promised.

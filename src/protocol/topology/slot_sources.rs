@@ -27,9 +27,9 @@ use crate::topology::ring::{Placement, WriteSet};
 /// The replicas from which a slot can be copied, and how many of them must reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SlotSources {
-    sets: SmallVec<[SourceQuorum; 2]>,
+    quorums: SmallVec<[SourceQuorum; 2]>,
     /// All sources, in order of preference.
-    all: Vec<NodeNum>,
+    all_sources: Vec<NodeNum>,
 }
 
 /// A write set, and how many of its replicas must reply.
@@ -103,27 +103,27 @@ impl SlotSources {
         Self::new(sets, placement)
     }
 
-    fn new(sets: SmallVec<[SourceQuorum; 2]>, placement: &Placement) -> Self {
-        let mut all: Vec<NodeNum> = Vec::new();
-        for node in sets.iter().flat_map(|quorum| &quorum.replicas) {
-            if !all.contains(node) {
-                all.push(*node);
+    fn new(quorums: SmallVec<[SourceQuorum; 2]>, placement: &Placement) -> Self {
+        let mut all_sources: Vec<NodeNum> = Vec::new();
+        for node in quorums.iter().flat_map(|quorum| &quorum.replicas) {
+            if !all_sources.contains(node) {
+                all_sources.push(*node);
             }
         }
 
-        all.sort_by_key(|node| placement.remains_home(*node));
-        Self { sets, all }
+        all_sources.sort_by_key(|node| placement.remains_home(*node));
+        Self { quorums, all_sources }
     }
 
     /// Returns all sources, in order of preference.
     pub fn all(&self) -> &[NodeNum] {
-        &self.all
+        &self.all_sources
     }
 
     /// Whether enough sources have replied. `dead_leaver` is the leaving member, if it has been
     /// down for so long that the transfer should not wait for it.
     pub fn is_satisfied(&self, replied: &BTreeSet<NodeNum>, dead_leaver: Option<NodeNum>) -> bool {
-        self.sets.iter().all(|quorum| {
+        self.quorums.iter().all(|quorum| {
             let has_dead_replica =
                 dead_leaver.is_some_and(|dead_leaver| quorum.replicas.contains(&dead_leaver));
             let replies_needed = if has_dead_replica {

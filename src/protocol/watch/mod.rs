@@ -87,7 +87,7 @@ pub enum WatchGone {
     #[error("the topology changed from epoch {from} to {to} since the cursor was issued")]
     Epoch { from: Epoch, to: Epoch },
     #[error("the cursor belongs to another cluster")]
-    Foreign,
+    ForeignCluster,
 }
 
 /// How far the watch has read one member's log.
@@ -98,10 +98,10 @@ enum FollowState {
     Unknown,
     /// All changes up to this position were reported.
     Following(LogPosition),
-    /// The log has a gap, for example after a restart. The changes between the gap and `at` have
-    /// been reported.
+    /// The log has a gap, for example after a restart. The changes between the gap and `position`
+    /// have been reported.
     Recovering {
-        at: LogPosition,
+        position: LogPosition,
         since_ms: u64,
         /// The other members whose logs must be read to the end before the gap counts as filled.
         waiting_for: BTreeSet<NodeNum>,
@@ -139,12 +139,12 @@ pub struct WatchMachine {
     ring: Arc<Ring>,
     slots: SlotSet,
     members: BTreeMap<NodeNum, FollowedLog>,
-    reported: ReportedVersions,
+    reported_versions: ReportedVersions,
     /// The changes for [`Self::take_duplicates`], or `None` unless other watches share this one.
     duplicates: Option<Vec<(KeyChange, u64)>>,
     /// Whether the watch was resumed from a cursor.
     has_cursor: bool,
-    active: bool,
+    is_active: bool,
 }
 
 impl WatchMachine {
@@ -160,7 +160,7 @@ impl WatchMachine {
         let topology = ring.topology();
         if let Some(cursor) = cursor {
             if cursor.cluster != topology.cluster_id.digest() {
-                return Err(WatchGone::Foreign);
+                return Err(WatchGone::ForeignCluster);
             }
             if cursor.epoch != topology.epoch && !starts_change_after(topology, cursor.epoch) {
                 return Err(WatchGone::Epoch { from: cursor.epoch, to: topology.epoch });
@@ -177,9 +177,16 @@ impl WatchMachine {
         }
 
         let has_cursor = cursor.is_some();
-        let reported = ReportedVersions::default();
-        let watch =
-            Self { ring, slots, members, reported, duplicates: None, has_cursor, active: false };
+        let reported_versions = ReportedVersions::default();
+        let watch = Self {
+            ring,
+            slots,
+            members,
+            reported_versions,
+            duplicates: None,
+            has_cursor,
+            is_active: false,
+        };
         if has_cursor {
             watch.check_coverage(|_| true)?;
         }
@@ -222,7 +229,9 @@ impl WatchMachine {
     pub fn log_position(&self, node: NodeNum) -> Option<LogPosition> {
         match self.members.get(&node)?.state {
             FollowState::Unknown => None,
-            FollowState::Following(at) | FollowState::Recovering { at, .. } => Some(at),
+            FollowState::Following(position) | FollowState::Recovering { position, .. } => {
+                Some(position)
+            }
         }
     }
 
@@ -238,14 +247,14 @@ impl WatchMachine {
 
     /// Marks the watch as started. From now on, it must report every strict write or fail.
     pub fn activate(&mut self) {
-        self.active = true;
+        self.is_active = true;
     }
 
     /// Returns the slots for which too few members have replied.
     pub fn uncovered_slots(&self) -> SlotSet {
         self.slots
             .iter()
-            .filter(|slot| !self.covers(*slot, |_, member| member.has_replied))
+            .filter(|slot| !self.covers_slot(*slot, |_, member| member.has_replied))
             .collect()
     }
 
@@ -279,7 +288,7 @@ impl WatchMachine {
     ) -> Result<Vec<KeyChange>, WatchGone> {
         let others: BTreeSet<NodeNum> =
             self.known_members().filter(|other| *other != node).collect();
-        let is_starting = !self.active && !self.has_cursor;
+        let is_starting = !self.is_active && !self.has_cursor;
         let Some(member) = self.members.get_mut(&node) else { return Ok(Vec::new()) };
 
         let is_at_end = page.reaches && !page.more;
@@ -294,13 +303,16 @@ impl WatchMachine {
         // If the log no longer contains our position, we have missed changes. This does not apply
         // to the first page of a new watch, which has no position yet.
         match &mut member.state {
-            FollowState::Recovering { at, .. } if page.reaches => *at = page.at,
+            FollowState::Recovering { position, .. } if page.reaches => *position = page.at,
             state if page.reaches || (is_starting && *state == FollowState::Unknown) => {
                 *state = FollowState::Following(page.at);
             }
             state => {
-                *state =
-                    FollowState::Recovering { at: page.at, since_ms: now_ms, waiting_for: others };
+                *state = FollowState::Recovering {
+                    position: page.at,
+                    since_ms: now_ms,
+                    waiting_for: others,
+                };
             }
         }
         if !page.reaches && !is_starting {
@@ -327,10 +339,10 @@ impl WatchMachine {
                 continue;
             }
 
-            if self.reported.record_if_new(&change) {
+            if self.reported_versions.record_if_new(&change) {
                 new_changes.push(change);
             } else if let Some(duplicates) = &mut self.duplicates {
-                duplicates.extend(self.reported.report_again(&change.key));
+                duplicates.extend(self.reported_versions.report_again(&change.key));
             }
         }
         new_changes
@@ -350,7 +362,7 @@ impl WatchMachine {
 
     /// Returns the sequence number of the most recently reported change.
     pub fn last_sequence(&self) -> u64 {
-        self.reported.last_sequence()
+        self.reported_versions.last_sequence()
     }
 
     /// Returns the members that have sent changes within [`WRITE_IN_FLIGHT_MS`]. Other replicas may
@@ -369,7 +381,7 @@ impl WatchMachine {
     pub fn has_caught_up(&self, since_ms: u64, busy: &[NodeNum]) -> bool {
         let is_read = |log: &FollowedLog| log.read_to_end_ms.is_some_and(|at| at > since_ms);
         busy.iter().all(|node| self.members.get(node).is_some_and(is_read))
-            && self.slots.iter().all(|slot| self.covers(slot, |_, log| is_read(log)))
+            && self.slots.iter().all(|slot| self.covers_slot(slot, |_, log| is_read(log)))
     }
 
     /// Like [`Self::has_caught_up`], but compares this watch's log positions with the shared feed's
@@ -377,12 +389,12 @@ impl WatchMachine {
     pub fn has_reached_cursor(&self, feed: &Cursor, busy: &[NodeNum]) -> bool {
         let is_in_feed = |node: NodeNum| feed.places.iter().any(|(member, _)| *member == node);
         busy.iter().all(|node| is_in_feed(*node))
-            && self.slots.iter().all(|slot| self.covers(slot, |node, _| is_in_feed(node)))
+            && self.slots.iter().all(|slot| self.covers_slot(slot, |node, _| is_in_feed(node)))
             && self.cursor().has_passed(feed)
     }
 
     pub fn reported_mut(&mut self) -> &mut ReportedVersions {
-        &mut self.reported
+        &mut self.reported_versions
     }
 
     /// Returns the cursor from which another watch can resume.
@@ -405,12 +417,12 @@ impl WatchMachine {
     /// after the gap was noticed.
     fn on_end_of_log(&mut self, node: NodeNum, sent_ms: u64) {
         for member in self.members.values_mut() {
-            if let FollowState::Recovering { at, since_ms, waiting_for } = &mut member.state
+            if let FollowState::Recovering { position, since_ms, waiting_for } = &mut member.state
                 && sent_ms >= *since_ms + WRITE_IN_FLIGHT_MS
                 && waiting_for.remove(&node)
                 && waiting_for.is_empty()
             {
-                member.state = FollowState::Following(*at);
+                member.state = FollowState::Following(*position);
             }
         }
     }
@@ -427,7 +439,7 @@ impl WatchMachine {
     /// # Errors
     /// Returns the first slot that is not covered.
     fn check_coverage(&self, counts: impl Fn(NodeNum) -> bool) -> Result<(), WatchGone> {
-        match self.slots.iter().find(|slot| !self.covers(*slot, |node, _| counts(node))) {
+        match self.slots.iter().find(|slot| !self.covers_slot(*slot, |node, _| counts(node))) {
             Some(slot) => Err(WatchGone::Forgotten(slot)),
             None => Ok(()),
         }
@@ -435,7 +447,7 @@ impl WatchMachine {
 
     /// Whether the watch is guaranteed to see every majority write to the slot. Only logs that have
     /// no gap and satisfy `counts` are considered.
-    fn covers(&self, slot: Slot, counts: impl Fn(NodeNum, &FollowedLog) -> bool) -> bool {
+    fn covers_slot(&self, slot: Slot, counts: impl Fn(NodeNum, &FollowedLog) -> bool) -> bool {
         let homes = covering_replicas(&self.ring, slot);
         self.ring.placement(slot).overlaps_every_majority(|node| {
             self.members

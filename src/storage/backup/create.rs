@@ -60,16 +60,16 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 #[derive(Default)]
 pub(crate) struct Backups {
-    busy: AtomicBool,
-    closing: Arc<AtomicBool>,
+    is_busy: AtomicBool,
+    is_closing: Arc<AtomicBool>,
     /// Whether a backup may still be using the database. The store cannot close while this is set.
-    running: Mutex<bool>,
+    is_using_database: Mutex<bool>,
     finished: Condvar,
 }
 
 /// The parts of the store that a backup needs.
 pub(crate) struct BackupSource {
-    pub(crate) pool: Arc<ReadPool>,
+    pub(crate) read_pool: Arc<ReadPool>,
     pub(crate) checkpointer: Arc<Checkpointer>,
     /// The live database file.
     pub(crate) file: Arc<File>,
@@ -87,15 +87,15 @@ impl Backups {
         status: &Arc<StoreStatus>,
     ) -> BoxFuture<'static, Result<Backup, BackupError>> {
         let reject = |error| std::future::ready(Err(error)).boxed();
-        if self.busy.swap(true, Ordering::SeqCst) {
+        if self.is_busy.swap(true, Ordering::SeqCst) {
             return reject(BackupError::Busy);
         }
-        *self.running.lock() = true;
+        *self.is_using_database.lock() = true;
 
         let (sender, receiver) = oneshot::channel();
         let cancellation = Arc::new(BackupCancellation {
             client_gone: AtomicBool::new(false),
-            closing: Arc::clone(&self.closing),
+            store_closing: Arc::clone(&self.is_closing),
         });
         let permit = BackupPermit(Arc::clone(self));
         let waiter = BackupWaiter(Arc::clone(&cancellation));
@@ -125,14 +125,14 @@ impl Backups {
     }
 
     fn finish(&self) {
-        *self.running.lock() = false;
+        *self.is_using_database.lock() = false;
         self.finished.notify_all();
     }
 
     /// Aborts a running backup, and waits until it has closed the database.
     pub(crate) fn close(&self) {
-        self.closing.store(true, Ordering::SeqCst);
-        let mut running = self.running.lock();
+        self.is_closing.store(true, Ordering::SeqCst);
+        let mut running = self.is_using_database.lock();
         while *running {
             self.finished.wait(&mut running);
         }
@@ -145,19 +145,19 @@ struct BackupPermit(Arc<Backups>);
 impl Drop for BackupPermit {
     fn drop(&mut self) {
         self.0.finish();
-        self.0.busy.store(false, Ordering::SeqCst);
+        self.0.is_busy.store(false, Ordering::SeqCst);
     }
 }
 
 /// Whether a backup should be aborted.
 struct BackupCancellation {
     client_gone: AtomicBool,
-    closing: Arc<AtomicBool>,
+    store_closing: Arc<AtomicBool>,
 }
 
 impl BackupCancellation {
     fn is_cancelled(&self) -> bool {
-        self.client_gone.load(Ordering::Relaxed) || self.closing.load(Ordering::Relaxed)
+        self.client_gone.load(Ordering::Relaxed) || self.store_closing.load(Ordering::Relaxed)
     }
 }
 
@@ -230,7 +230,7 @@ struct VerifiedBackup {
 enum Contents {
     /// A temporary copy that has already been unlinked. It can still be sent after the store
     /// closes.
-    Copy(File),
+    TemporaryCopy(File),
     InPlace(Box<SnapshotPages>),
 }
 
@@ -284,7 +284,7 @@ impl BackupJob {
 
     fn prepare_copy(&self) -> Result<VerifiedBackup, BackupError> {
         self.check_capacity()?;
-        self.copy()?;
+        self.copy_database()?;
 
         let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
         let conn =
@@ -302,7 +302,7 @@ impl BackupJob {
         let mut file = File::open(&self.source.copy_path).map_err(backup_error)?;
         let digest = self.hash(&mut file)?;
         file.rewind().map_err(backup_error)?;
-        Ok(VerifiedBackup { metadata, digest, contents: Contents::Copy(file) })
+        Ok(VerifiedBackup { metadata, digest, contents: Contents::TemporaryCopy(file) })
     }
 
     fn prepare_in_place(&self) -> Result<VerifiedBackup, BackupError> {
@@ -326,7 +326,7 @@ impl BackupJob {
     }
 
     fn database_path(&self) -> &Path {
-        &self.source.checkpointer.disk.database
+        &self.source.checkpointer.disk.database_path
     }
 
     /// Returns how much disk space must remain free after the copy is made.
@@ -339,7 +339,8 @@ impl BackupJob {
             return Err(BackupError::DiskFull("the disk is full".into()));
         }
 
-        let live = self.source.pool.read_detached(disk_space::live_bytes).map_err(store_error)?;
+        let live =
+            self.source.read_pool.read_detached(disk_space::live_bytes).map_err(store_error)?;
         let required_bytes = live.map_err(sqlite_error)? + self.free_bytes_min();
         let (_, free) = disk_space::filesystem_space(self.database_path()).map_err(backup_error)?;
         if free < required_bytes {
@@ -351,7 +352,7 @@ impl BackupJob {
     }
 
     /// Copies the database, giving up if the backup is canceled or disk space runs low.
-    fn copy(&self) -> Result<(), BackupError> {
+    fn copy_database(&self) -> Result<(), BackupError> {
         let cancellation = Arc::clone(&self.cancellation);
         let database = self.database_path().to_owned();
         let free_min = self.free_bytes_min();
@@ -370,7 +371,7 @@ impl BackupJob {
             .to_str()
             .ok_or_else(|| backup_error("DATA_DIR is not valid UTF-8"))?;
         let copy = copy.to_owned();
-        let result = self.source.pool.read_detached(move |conn| {
+        let result = self.source.read_pool.read_detached(move |conn| {
             // With a memory map, the whole file would count toward the process's memory usage.
             conn.pragma_update(None, "mmap_size", 0)?;
             conn.progress_handler(INSTRUCTIONS_PER_CHECK, Some(should_stop))?;
@@ -449,7 +450,7 @@ impl BackupJob {
 fn send_chunks(permit: BackupPermit, contents: Contents, mut bytes: u64, chunks: &ChunkSender) {
     let needs_store = matches!(contents, Contents::InPlace(_));
     let mut file: Box<dyn Read> = match contents {
-        Contents::Copy(file) => Box::new(file),
+        Contents::TemporaryCopy(file) => Box::new(file),
         Contents::InPlace(pages) => pages,
     };
     if !needs_store {
@@ -466,7 +467,7 @@ fn send_chunks(permit: BackupPermit, contents: Contents, mut bytes: u64, chunks:
 
         // Poll until the channel has capacity, because a blocking send to a slow client could keep
         // the store from closing.
-        let is_closing = || needs_store && permit.0.closing.load(Ordering::Relaxed);
+        let is_closing = || needs_store && permit.0.is_closing.load(Ordering::Relaxed);
         while chunks.capacity() == 0 && !chunks.is_closed() && !is_closing() {
             pause(POLL_INTERVAL);
         }

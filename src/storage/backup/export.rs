@@ -38,6 +38,7 @@ use crate::startup::page_check;
 /// Why an export stopped.
 #[derive(Debug, thiserror::Error)]
 pub enum ExportError {
+    /// The file is not a valid backup.
     #[error("{}: not a valid backup: {reason}", path.display())]
     Unsound { path: PathBuf, reason: String },
     #[error("{} cannot be read: {source}", path.display())]
@@ -70,9 +71,11 @@ impl ExportError {
 
     fn aborted(file: &Path, abort: ExportAbort) -> Self {
         match abort {
-            ExportAbort::Invalid(InvalidBackup::Damaged(reason)) => Self::invalid(file, reason),
-            ExportAbort::Invalid(InvalidBackup::Sqlite(error)) => Self::sqlite(file, &error),
-            ExportAbort::Out(error) => Self::Out(error),
+            ExportAbort::InvalidBackup(InvalidBackup::Damaged(reason)) => {
+                Self::invalid(file, reason)
+            }
+            ExportAbort::InvalidBackup(InvalidBackup::Sqlite(error)) => Self::sqlite(file, &error),
+            ExportAbort::OutputFailed(error) => Self::Out(error),
         }
     }
 }
@@ -133,13 +136,13 @@ struct Totals<'a> {
 }
 
 enum ExportAbort {
-    Invalid(InvalidBackup),
-    Out(io::Error),
+    InvalidBackup(InvalidBackup),
+    OutputFailed(io::Error),
 }
 
 impl From<InvalidBackup> for ExportAbort {
     fn from(error: InvalidBackup) -> Self {
-        ExportAbort::Invalid(error)
+        ExportAbort::InvalidBackup(error)
     }
 }
 
@@ -200,12 +203,12 @@ fn export_backup(file: &Path, out: &mut dyn Write) -> Result<BackupMetadata, Exp
     let mut tombstones = 0;
     let print_record = |key: &Key, record: Record| {
         tombstones += u64::from(record.is_tombstone());
-        print(out, &backup_line(key, &record)).map_err(ExportAbort::Out)
+        print(out, &backup_line(key, &record)).map_err(ExportAbort::OutputFailed)
     };
     let records = verify::for_each_record(&conn, seed, print_record).map_err(export_error)?;
 
     let print_hint = |key: &Key, record: Record| {
-        print(out, &backup_line(key, &record)).map_err(ExportAbort::Out)
+        print(out, &backup_line(key, &record)).map_err(ExportAbort::OutputFailed)
     };
     let hints = verify::for_each_hint(&conn, seed, print_hint).map_err(export_error)?;
 
@@ -238,7 +241,7 @@ fn open_backup(file: &Path) -> Result<(Connection, BackupMetadata), ExportError>
     let about =
         read_metadata(&conn, file).map_err(|error| ExportError::aborted(file, error.into()))?;
     if about.schema > SCHEMA_VERSION {
-        let newer = MigrationError::Newer { found: about.schema };
+        let newer = MigrationError::NewerSchema { found: about.schema };
         return Err(ExportError::invalid(file, newer.to_string()));
     }
 

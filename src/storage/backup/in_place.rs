@@ -24,7 +24,7 @@ const ROLLBACK_JOURNAL_MODE: u8 = 1;
 /// holds the backup's metadata.
 pub(super) struct SnapshotPages {
     file: Arc<File>,
-    free: FreePages,
+    free_pages: FreePages,
     metadata_page: Vec<u8>,
     pub(super) position: u64,
     /// Holds the snapshot open.
@@ -34,7 +34,7 @@ pub(super) struct SnapshotPages {
 impl SnapshotPages {
     pub(super) fn new(conn: Connection, file: Arc<File>, description: Vec<u8>) -> io::Result<Self> {
         Ok(Self {
-            free: FreePages::read(&file)?,
+            free_pages: FreePages::read(&file)?,
             file,
             metadata_page: description,
             position: 0,
@@ -47,17 +47,17 @@ impl Read for SnapshotPages {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let page_index = self.position / PAGE_BYTES;
         let offset = (self.position % PAGE_BYTES) as usize;
-        if page_index > self.free.pages {
+        if page_index > self.free_pages.page_count {
             return Ok(0);
         }
 
         // Send zeros for free pages. They may still contain deleted values, and their disk space
         // may be reclaimed at any time.
         let mut page = [0; PAGE_BYTES as usize];
-        if page_index == self.free.pages {
+        if page_index == self.free_pages.page_count {
             let length = self.metadata_page.len().min(page.len());
             page[..length].copy_from_slice(&self.metadata_page[..length]);
-        } else if !self.free.contains(page_index) {
+        } else if !self.free_pages.contains(page_index) {
             self.file.read_exact_at(&mut page, page_index * PAGE_BYTES)?;
         }
         if page_index == 0 {

@@ -60,7 +60,7 @@ use crate::database::migrations::{self, MigrationError, SCHEMA_VERSION};
 use crate::engine::expiry;
 use crate::startup::data_dir::{DATABASE_FILE, DataDir, LOCK_FILE, RESTORING_FILE};
 use crate::startup::page_check;
-use crate::startup::renewal::{Retention, delete_promises};
+use crate::startup::renewal::{RetainedData, delete_promises};
 use crate::tables::singletons;
 
 /// When a single-node cluster is restored, the node gets a random writer number (its ID within
@@ -86,6 +86,7 @@ pub struct RestoreOptions {
 
 #[derive(Clone, Debug)]
 pub struct RestoreSummary {
+    /// Where and when the backup was taken.
     pub about: BackupMetadata,
     pub instance: InstanceId,
     /// The number of members that the cluster had when the backup was taken.
@@ -114,10 +115,12 @@ pub enum RestoreError {
          supports up to {SCHEMA_VERSION}); use the newer release", path.display()
     )]
     NewerSchema { path: PathBuf, found: u32 },
+    /// The file is not a valid backup.
     #[error("{}: not a valid backup: {reason}", path.display())]
     Unsound { path: PathBuf, reason: String },
     #[error("{}: not a regular file", path.display())]
     NotAFile { path: PathBuf },
+    /// The backup file is inside the destination directory.
     #[error(
         "{}: the backup is in the destination directory; move it elsewhere",
         path.display()
@@ -154,8 +157,8 @@ pub fn restore(
     File::create(&marker).and_then(|marker| marker.sync_all()).map_err(io_error(&marker))?;
     sync_directory(data_dir).map_err(io_error(data_dir))?;
 
-    let restore = Restore { options, database: &database };
-    let result = copy(&mut source, &database)
+    let restore = Restore { options, database_path: &database };
+    let result = copy_backup(&mut source, &database)
         .map_err(io_error(&database))
         .and_then(|()| restore.verify_copy())
         .and_then(|copy| restore.create_instance(copy, entropy));
@@ -197,18 +200,18 @@ fn open_backup(file: &Path, data_dir: &Path) -> Result<File, RestoreError> {
 
 /// Copies the backup's contents into a new database file. Permissions are not copied, because the
 /// backup may be read-only.
-fn copy(source: &mut File, database: &Path) -> io::Result<()> {
+fn copy_backup(source: &mut File, database: &Path) -> io::Result<()> {
     let mut target = OpenOptions::new().write(true).create_new(true).mode(0o600).open(database)?;
     io::copy(source, &mut target).map(drop)
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-struct Owner {
+struct FileOwner {
     uid: u32,
     gid: u32,
 }
 
-impl Owner {
+impl FileOwner {
     fn from_path(path: &Path) -> Result<Self, RestoreError> {
         let metadata = fs::metadata(path).map_err(io_error(path))?;
         Ok(Self { uid: metadata.uid(), gid: metadata.gid() })
@@ -217,7 +220,7 @@ impl Owner {
 
 /// Transfers the new files to the directory's owner, and syncs the change.
 fn change_owner(dir: &Path) -> Result<(), RestoreError> {
-    let dir_owner = Owner::from_path(dir)?;
+    let dir_owner = FileOwner::from_path(dir)?;
     for entry in fs::read_dir(dir).map_err(io_error(dir))? {
         let entry = entry.map_err(io_error(dir))?;
         let name = entry.file_name();
@@ -226,7 +229,7 @@ fn change_owner(dir: &Path) -> Result<(), RestoreError> {
         }
 
         let path = entry.path();
-        if let Some(Owner { uid, gid }) = new_owner(dir_owner, Owner::from_path(&path)?) {
+        if let Some(FileOwner { uid, gid }) = new_owner(dir_owner, FileOwner::from_path(&path)?) {
             chown(&path, Some(uid), Some(gid)).map_err(io_error(&path))?;
             File::open(&path).and_then(|file| file.sync_all()).map_err(io_error(&path))?;
         }
@@ -237,7 +240,7 @@ fn change_owner(dir: &Path) -> Result<(), RestoreError> {
 /// Returns the user who should own a restored file, or `None` to leave it unchanged. Only root can
 /// change a file's owner. If another user runs the restore, we assume that they will also run the
 /// node.
-fn new_owner(dir: Owner, file: Owner) -> Option<Owner> {
+fn new_owner(dir: FileOwner, file: FileOwner) -> Option<FileOwner> {
     (file.uid == 0 && dir.uid != 0).then_some(dir)
 }
 
@@ -284,7 +287,7 @@ struct VerifiedCopy {
 struct Restore<'a> {
     options: &'a RestoreOptions,
     /// The path in the data directory to which the backup is copied.
-    database: &'a Path,
+    database_path: &'a Path,
 }
 
 impl Restore<'_> {
@@ -305,7 +308,7 @@ impl Restore<'_> {
     }
 
     fn open_copy(&self) -> Result<Connection, RestoreError> {
-        let database = self.database;
+        let database = self.database_path;
         if fs::metadata(database).map_err(io_error(database))?.len() == 0 {
             return Err(self.invalid_backup_error("the file is empty"));
         }
@@ -326,7 +329,7 @@ impl Restore<'_> {
         let schema: u32 = conn
             .pragma_query_value(None, "user_version", |row| row.get(0))
             .map_err(|e| self.classify_error(e))?;
-        let about = read_metadata(conn, self.database).map_err(|e| self.classify_error(e))?;
+        let about = read_metadata(conn, self.database_path).map_err(|e| self.classify_error(e))?;
 
         let path = self.options.file.clone();
         if schema > SCHEMA_VERSION {
@@ -350,12 +353,12 @@ impl Restore<'_> {
     /// Removes the backup metadata from the copy, and migrates the copy to the current schema.
     fn migrate(&self, conn: &mut Connection) -> Result<(), RestoreError> {
         let length = super::database_bytes(conn).map_err(|e| self.classify_error(e))?;
-        let file = OpenOptions::new().write(true).open(self.database);
-        file.and_then(|file| file.set_len(length)).map_err(io_error(self.database))?;
+        let file = OpenOptions::new().write(true).open(self.database_path);
+        file.and_then(|file| file.set_len(length)).map_err(io_error(self.database_path))?;
         conn.execute_batch("DROP TABLE IF EXISTS backup").map_err(|e| self.classify_error(e))?;
 
         migrations::migrate(conn).map_err(|error| match error {
-            MigrationError::Newer { found } => {
+            MigrationError::NewerSchema { found } => {
                 RestoreError::NewerSchema { path: self.options.file.clone(), found }
             }
             MigrationError::Sqlite(error) => self.classify_error(error),
@@ -397,7 +400,7 @@ impl Restore<'_> {
         };
 
         let only_copies = sole_replica_slots(&Ring::new(topology.clone().into()), metadata.node);
-        let retention = Retention {
+        let retention = RetainedData {
             keep_hints: false,
             sole_copy_slots: &only_copies,
             topology: next_topology.as_ref(),
@@ -474,7 +477,7 @@ impl Restore<'_> {
     }
 
     fn sqlite_error(&self, error: &rusqlite::Error) -> RestoreError {
-        RestoreError::Sqlite { path: self.database.to_owned(), reason: error.to_string() }
+        RestoreError::Sqlite { path: self.database_path.to_owned(), reason: error.to_string() }
     }
 }
 
@@ -544,7 +547,7 @@ mod tests {
 
     #[test]
     fn only_files_owned_by_root_are_given_to_the_directory_owner() {
-        let owner = |uid, gid| Owner { uid, gid };
+        let owner = |uid, gid| FileOwner { uid, gid };
         let root = owner(0, 0);
         let user = owner(998, 997);
 

@@ -111,7 +111,7 @@ impl StoppedDatabase {
 
 fn read_verified(row: &Row<'_>) -> Option<(Key, Record)> {
     let key = Key::new(row::bytes_of(row.get_ref(RECORD_COLUMN_COUNT).ok()?)?.to_vec()).ok()?;
-    let record = LoadedRow::from_row(row, &key).ok()?.intact?.record;
+    let record = LoadedRow::from_row(row, &key).ok()?.intact_row?.record;
     Some((key, record))
 }
 
@@ -134,7 +134,7 @@ fn connect(path: &Path, has_log: bool) -> Result<Connection, MigrationError> {
     conn.pragma_update(None, "writable_schema", true)?;
 
     match conn.pragma_query_value(None, "user_version", |row| row.get(0))? {
-        found if found > SCHEMA_VERSION => Err(MigrationError::Newer { found }),
+        found if found > SCHEMA_VERSION => Err(MigrationError::NewerSchema { found }),
         _ => Ok(conn),
     }
 }

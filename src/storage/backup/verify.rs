@@ -49,7 +49,7 @@ pub(super) fn for_each_record<E: From<InvalidBackup>>(
         }
 
         let loaded = LoadedRow::from_row(row, &key).map_err(InvalidBackup::from)?;
-        let intact = loaded.intact.ok_or_else(|| damaged("checksum mismatch"))?;
+        let intact = loaded.intact_row.ok_or_else(|| damaged("checksum mismatch"))?;
         let position = (slot, key);
         if last.as_ref().is_some_and(|last| *last >= position) {
             return Err(damaged("it is out of order").into());
@@ -118,7 +118,7 @@ pub(super) fn for_each_hint<E: From<InvalidBackup>>(
         let slot: i64 = row.get(RECORD_COLUMN_COUNT + 1).map_err(InvalidBackup::from)?;
         let key = Key::new(raw_key.to_vec()).map_err(|_| damaged("the key is invalid"))?;
         let loaded = LoadedRow::from_row(row, &key).map_err(InvalidBackup::from)?;
-        let intact = loaded.intact.ok_or_else(|| damaged("checksum mismatch"))?;
+        let intact = loaded.intact_row.ok_or_else(|| damaged("checksum mismatch"))?;
         if i64::from(key.token(seed).slot().0) != slot {
             return Err(damaged("it is stored in the wrong slot").into());
         }

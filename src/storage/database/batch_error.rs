@@ -8,12 +8,12 @@ pub enum BatchError {
     /// The disk is full or the quota is exhausted. The batch was rolled back and changed nothing,
     /// and a later batch may succeed.
     #[error("the disk is full")]
-    Full,
+    DiskFull,
     /// The disk filled up during the commit. The batch was rolled back, but all of it may already
     /// be in the write-ahead log file, in which case SQLite recovers it if the process dies before
     /// the next commit. A later batch may succeed.
     #[error("the disk is full; the batch may still be applied after a crash")]
-    FullInCommit,
+    DiskFullInCommit,
     /// The batch was rolled back and changed nothing: another program has locked the database.
     #[error("another process has locked the database")]
     Busy,
@@ -25,8 +25,8 @@ pub enum BatchError {
 impl BatchError {
     pub(crate) fn from_sqlite(error: &rusqlite::Error) -> Self {
         match error.sqlite_error_code() {
-            Some(ErrorCode::DiskFull) => BatchError::Full,
-            _ if lacks_space_for_index(error) => BatchError::Full,
+            Some(ErrorCode::DiskFull) => BatchError::DiskFull,
+            _ if lacks_space_for_index(error) => BatchError::DiskFull,
             Some(ErrorCode::DatabaseBusy | ErrorCode::DatabaseLocked) => BatchError::Busy,
             _ => BatchError::Failed(error.to_string()),
         }
@@ -34,7 +34,7 @@ impl BatchError {
 
     pub(crate) fn from_commit_error(error: &rusqlite::Error) -> Self {
         if lacks_space_for_index(error) {
-            BatchError::FullInCommit
+            BatchError::DiskFullInCommit
         } else {
             BatchError::from_sqlite(error)
         }

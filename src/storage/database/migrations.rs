@@ -28,7 +28,7 @@ pub(crate) const SCHEMA_VERSION: u32 = MIGRATIONS.len() as u32;
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum MigrationError {
     #[error("the file has schema {found}, but this release only supports up to {SCHEMA_VERSION}")]
-    Newer { found: u32 },
+    NewerSchema { found: u32 },
     #[error(transparent)]
     Sqlite(#[from] rusqlite::Error),
 }
@@ -38,7 +38,7 @@ pub(crate) enum MigrationError {
 pub(crate) fn migrate(conn: &mut Connection) -> Result<(), MigrationError> {
     let found: u32 = conn.pragma_query_value(None, "user_version", |row| row.get(0))?;
     if found > SCHEMA_VERSION {
-        return Err(MigrationError::Newer { found });
+        return Err(MigrationError::NewerSchema { found });
     }
     if found == SCHEMA_VERSION {
         return Ok(());
@@ -133,7 +133,9 @@ mod tests {
         conn.pragma_update(None, "user_version", SCHEMA_VERSION + 1).unwrap();
 
         let error = migrate(&mut conn).unwrap_err();
-        assert!(matches!(error, MigrationError::Newer { found } if found == SCHEMA_VERSION + 1));
+        assert!(
+            matches!(error, MigrationError::NewerSchema { found } if found == SCHEMA_VERSION + 1)
+        );
         let tables: u32 =
             conn.query_row("SELECT count(*) FROM sqlite_schema", [], |row| row.get(0)).unwrap();
         assert_eq!(tables, 0);

@@ -58,7 +58,9 @@ impl OpenError {
 
     pub(crate) fn migration(path: &Path, error: MigrationError) -> Self {
         match error {
-            MigrationError::Newer { found } => Self::NewerSchema { path: path.to_owned(), found },
+            MigrationError::NewerSchema { found } => {
+                Self::NewerSchema { path: path.to_owned(), found }
+            }
             MigrationError::Sqlite(error) => Self::sqlite(path, &error),
         }
     }

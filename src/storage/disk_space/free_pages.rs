@@ -31,9 +31,9 @@ const HOLE_PAGES_MAX: u64 = 2048;
 
 /// A bitmap of the freelist's leaf pages. Pages are numbered from 0 here, but from 1 in the file.
 pub(crate) struct FreePages {
-    bits: Vec<u64>,
+    bitmap: Vec<u64>,
     /// The total number of pages in the database.
-    pub(crate) pages: u64,
+    pub(crate) page_count: u64,
 }
 
 impl FreePages {
@@ -47,16 +47,16 @@ impl FreePages {
 
         // The database header gives the file's size, and the freelist's start and length.
         file.read_exact_at(&mut page, 0)?;
-        let pages = read_word(&page, 7);
+        let page_count = read_word(&page, 7);
         let mut trunk = read_word(&page, 8);
         let mut remaining = read_word(&page, 9);
-        if pages * PAGE_BYTES > file.metadata()?.len() {
+        if page_count * PAGE_BYTES > file.metadata()?.len() {
             return Err(damaged());
         }
 
         // Each trunk page holds the next trunk's number, a count, and that many leaf page numbers.
-        let index = |number: u64| (2..=pages).contains(&number).then(|| number - 1);
-        let mut bits = vec![0; pages.div_ceil(64) as usize];
+        let index = |number: u64| (2..=page_count).contains(&number).then(|| number - 1);
+        let mut bitmap = vec![0; page_count.div_ceil(64) as usize];
         while trunk != 0 {
             file.read_exact_at(&mut page, index(trunk).ok_or_else(damaged)? * PAGE_BYTES)?;
             let leaves = read_word(&page, 1);
@@ -67,21 +67,21 @@ impl FreePages {
             remaining = remaining.checked_sub(leaves + 1).ok_or_else(damaged)?;
             for offset in 0..leaves as usize {
                 let leaf = index(read_word(&page, 2 + offset)).ok_or_else(damaged)?;
-                bits[leaf as usize / 64] |= 1 << (leaf % 64);
+                bitmap[leaf as usize / 64] |= 1 << (leaf % 64);
             }
             trunk = read_word(&page, 0);
         }
 
-        if remaining == 0 { Ok(Self { bits, pages }) } else { Err(damaged()) }
+        if remaining == 0 { Ok(Self { bitmap, page_count }) } else { Err(damaged()) }
     }
 
     pub(crate) fn contains(&self, page: u64) -> bool {
-        self.bits.get(page as usize / 64).is_some_and(|bits| bits >> (page % 64) & 1 == 1)
+        self.bitmap.get(page as usize / 64).is_some_and(|bits| bits >> (page % 64) & 1 == 1)
     }
 
     /// Returns the next run of consecutive free pages.
     fn next_run(&self, from: u64) -> Option<Range<u64>> {
-        let first = (from..self.pages).find(|page| self.contains(*page))?;
+        let first = (from..self.page_count).find(|page| self.contains(*page))?;
         let length =
             (first..first + HOLE_PAGES_MAX).take_while(|page| self.contains(*page)).count();
         Some(first..first + length as u64)
@@ -122,7 +122,7 @@ impl Reclaimer {
     }
 
     /// Punches the next batch of holes. Must be called between commits, after a full checkpoint.
-    pub(crate) fn step(&mut self, file: &File, usage: &DiskUsage) {
+    pub(crate) fn punch_next_batch(&mut self, file: &File, usage: &DiskUsage) {
         match self.next_page.map_or(Ok(None), |from| punch_holes(file, from)) {
             Ok(next_page) => {
                 // Remember how much unused space is still allocated. Exclude pages freed since this

@@ -48,8 +48,8 @@ const MEASURE_INTERVAL: Duration = Duration::from_secs(1);
 /// The sizes of the disk and of the store's files, in bytes.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct DiskUsage {
-    pub(crate) total: u64,
-    pub(crate) free: u64,
+    pub(crate) total_bytes: u64,
+    pub(crate) free_bytes: u64,
     /// The apparent length of the database file.
     pub(crate) file_length: u64,
     /// The disk space that the database file occupies, which excludes holes.
@@ -64,18 +64,18 @@ pub(crate) struct DiskUsage {
 
 impl DiskUsage {
     pub(crate) fn reserve_bytes(&self) -> u64 {
-        (self.total / RESERVE_DIVISOR).clamp(RESERVE_BYTES_MIN, RESERVE_BYTES_MAX)
+        (self.total_bytes / RESERVE_DIVISOR).clamp(RESERVE_BYTES_MIN, RESERVE_BYTES_MAX)
     }
 
     /// Returns the bytes available for new values. The result is negative if disk usage has grown
     /// into the space reserved for deletes and maintenance.
-    pub(crate) fn headroom(&self) -> i64 {
-        if self.total == 0 {
+    pub(crate) fn headroom_bytes(&self) -> i64 {
+        if self.total_bytes == 0 {
             // Some FUSE file systems report no sizes.
             return i64::MAX / 2;
         }
 
-        let free = self.free as i64;
+        let free = self.free_bytes as i64;
         let reserve = self.reserve_bytes() as i64;
         // On a compressing file system, the allocated size can be smaller than the live data.
         let unused =
@@ -86,23 +86,23 @@ impl DiskUsage {
 
     /// Returns the size to which the database can grow, given what else is on the disk.
     fn capacity(&self) -> i64 {
-        self.used_bytes as i64 + self.headroom()
+        self.used_bytes as i64 + self.headroom_bytes()
     }
 
     /// Returns the space available for deletes and other writes without a value. If the log grew by
     /// more than this, there would not be enough space to checkpoint it.
     fn space_for_deletes(&self) -> i64 {
-        if self.total == 0 {
+        if self.total_bytes == 0 {
             return i64::MAX / 2;
         }
-        self.free as i64 - self.uncheckpointed_bytes as i64 - self.reserve_bytes() as i64 / 4
+        self.free_bytes as i64 - self.uncheckpointed_bytes as i64 - self.reserve_bytes() as i64 / 4
     }
 }
 
 /// Measures the disk that holds the store's files.
 pub(crate) struct Disk {
-    pub(crate) database: PathBuf,
-    wal: PathBuf,
+    pub(crate) database_path: PathBuf,
+    wal_path: PathBuf,
     wal_bytes_max: u64,
     /// The files that SQLite has open, with their inodes.
     open_files: Vec<(PathBuf, u64)>,
@@ -111,10 +111,16 @@ pub(crate) struct Disk {
 }
 
 impl Disk {
-    pub(crate) fn new(database: PathBuf, wal: PathBuf, wal_bytes_max: u64) -> Self {
+    pub(crate) fn new(database_path: PathBuf, wal_path: PathBuf, wal_bytes_max: u64) -> Self {
         let with_inode = |path: &PathBuf| Some((path.clone(), fs::metadata(path).ok()?.ino()));
-        let open_files = [&database, &wal].into_iter().filter_map(with_inode).collect();
-        Self { database, wal, wal_bytes_max, open_files, log_limit: AtomicU64::new(wal_bytes_max) }
+        let open_files = [&database_path, &wal_path].into_iter().filter_map(with_inode).collect();
+        Self {
+            database_path,
+            wal_path,
+            wal_bytes_max,
+            open_files,
+            log_limit: AtomicU64::new(wal_bytes_max),
+        }
     }
 
     pub(crate) fn log_limit(&self) -> u64 {
@@ -123,13 +129,13 @@ impl Disk {
 
     /// Returns the sizes that the file system reports, using 0 for any that cannot be read.
     pub(crate) fn measure_files(&self) -> DiskUsage {
-        let (total, free) = filesystem_space(&self.database).unwrap_or_default();
-        let database = fs::metadata(&self.database);
+        let (total_bytes, free_bytes) = filesystem_space(&self.database_path).unwrap_or_default();
+        let database = fs::metadata(&self.database_path);
         let (length, allocated) = database.map_or((0, 0), |file| (file.len(), file.blocks() * 512));
-        let wal_bytes = fs::metadata(&self.wal).map_or(0, |file| file.len());
+        let wal_bytes = fs::metadata(&self.wal_path).map_or(0, |file| file.len());
         DiskUsage {
-            total,
-            free,
+            total_bytes,
+            free_bytes,
             file_length: length,
             allocated_bytes: allocated,
             used_bytes: length,
@@ -154,7 +160,7 @@ impl Disk {
 
             let reason =
                 format!("{} was deleted or replaced while the node was running", path.display());
-            if *path == self.wal {
+            if *path == self.wal_path {
                 // SQLite can still read the deleted log through its open descriptor, so allow the
                 // checkpoint at shutdown to copy it into the database.
                 status.stop_writing(reason);
@@ -174,28 +180,29 @@ impl Disk {
         usage.uncheckpointed_bytes =
             checkpoint(conn, &CheckpointMode::Noop).map_or(0, |(_, log)| log.uncopied_bytes());
 
-        if usage.total > 0 {
-            let limit = ((usage.free + usage.wal_bytes) / WAL_LIMIT_DIVISOR).max(LOG_BYTES_MIN);
+        if usage.total_bytes > 0 {
+            let limit =
+                ((usage.free_bytes + usage.wal_bytes) / WAL_LIMIT_DIVISOR).max(LOG_BYTES_MIN);
             self.log_limit.store(limit.min(self.wal_bytes_max), Ordering::Relaxed);
         }
 
-        if status.fault() == Some(DiskFault::Full) && usage.headroom() > 0 {
+        if status.fault() == Some(DiskFault::Full) && usage.headroom_bytes() > 0 {
             // Simulate a disk on which only the reserve is left.
             usage = DiskUsage {
-                free: usage.reserve_bytes(),
+                free_bytes: usage.reserve_bytes(),
                 allocated_bytes: usage.used_bytes,
                 uncheckpointed_bytes: 0,
                 ..usage
             };
         }
-        status.set_watermark(usage.headroom() <= 0);
+        status.set_watermark(usage.headroom_bytes() <= 0);
         usage
     }
 
     /// Creates [`SPARE_FILE`] if it is missing and there is enough disk space.
     pub(crate) fn ensure_spare_file(&self, usage: &DiskUsage) {
-        let spare = self.database.with_file_name(SPARE_FILE);
-        if usage.headroom() > SPARE_BYTES as i64 && !spare.exists() {
+        let spare = self.database_path.with_file_name(SPARE_FILE);
+        if usage.headroom_bytes() > SPARE_BYTES as i64 && !spare.exists() {
             // This is best effort: even a partially written file helps.
             let _ = fs::write(spare, vec![0; SPARE_BYTES as usize]);
         }
@@ -240,7 +247,7 @@ impl WriteBudget {
     /// Whether disk usage must be measured again. The fuller the disk, the more often it is
     /// measured.
     pub(crate) fn is_outdated(&self) -> bool {
-        self.spent_bytes >= self.usage.headroom() / 8
+        self.spent_bytes >= self.usage.headroom_bytes() / 8
             || self.measured_at.is_none_or(|at| at.elapsed() >= MEASURE_INTERVAL)
     }
 
@@ -270,7 +277,7 @@ impl WriteBudget {
         let reserved = self.usage.capacity() / 100 * i64::from(100 - percent);
         let for_others = if kind == CallKind::Client { reserved } else { reserved / 2 };
 
-        let headroom = self.usage.headroom();
+        let headroom = self.usage.headroom_bytes();
         mutation.has_value()
             && headroom > 0
             && headroom - self.spent_bytes - disk_cost(mutation) < for_others
@@ -289,7 +296,7 @@ impl WriteBudget {
         }
 
         let cost = disk_cost(mutation);
-        let remaining = self.usage.headroom() - self.spent_bytes;
+        let remaining = self.usage.headroom_bytes() - self.spent_bytes;
         // Allow one value to overshoot the disk limit by up to half of the reserve. Otherwise,
         // usage would stay just below the limit, and the store would never report itself as full.
         let fits = remaining + self.usage.reserve_bytes() as i64 / 2 >= cost;
@@ -323,8 +330,8 @@ mod tests {
     fn usage(free_mib: u64, unused_mib: u64) -> DiskUsage {
         let allocated = (300 + unused_mib) * MIB;
         DiskUsage {
-            total: 400 * MIB,
-            free: free_mib * MIB,
+            total_bytes: 400 * MIB,
+            free_bytes: free_mib * MIB,
             file_length: allocated,
             allocated_bytes: allocated,
             used_bytes: 300 * MIB,
@@ -424,7 +431,7 @@ mod tests {
 
     #[test]
     fn compression_and_unknown_sizes_do_not_look_full() {
-        assert!(DiskUsage { allocated_bytes: 30 * MIB, ..usage(50, 0) }.headroom() > 0);
-        assert!(DiskUsage::default().headroom() > 0);
+        assert!(DiskUsage { allocated_bytes: 30 * MIB, ..usage(50, 0) }.headroom_bytes() > 0);
+        assert!(DiskUsage::default().headroom_bytes() > 0);
     }
 }

@@ -44,7 +44,7 @@ impl Batch<'_> {
     }
 
     /// Merges another replica's register for the key into the local one.
-    pub(super) fn merge(
+    pub(super) fn merge_peer_register(
         &mut self,
         slot: Slot,
         key: &Key,
@@ -81,7 +81,8 @@ impl Batch<'_> {
     ) -> Result<ReplicaReply, RegisterReadError> {
         let slot_floor = self.slot_floor(slot);
         let conn = &self.engine.conn;
-        let RegisterHead { promised, accepted: state } = register::load_head(conn, slot, key)?;
+        let RegisterHead { promised_ballot: promised, accepted: state } =
+            register::load_head(conn, slot, key)?;
         let last_accepted = state.as_ref().map(|state| state.ballot);
         if let Err(promised) =
             rules::prepare(promised, last_accepted, slot_floor.max_rejected_ballot(), ballot)
@@ -129,7 +130,8 @@ impl Batch<'_> {
     ) -> Result<ReplicaReply, RegisterReadError> {
         let refused_up_to = self.slot_floor(slot).max_rejected_ballot();
         let conn = &self.engine.conn;
-        let RegisterHead { promised, accepted: previous } = register::load_head(conn, slot, key)?;
+        let RegisterHead { promised_ballot: promised, accepted: previous } =
+            register::load_head(conn, slot, key)?;
         if let Err(promised) = rules::accept(promised, refused_up_to, accepted.ballot) {
             return Ok(ReplicaReply::Preempted { promised });
         }
@@ -146,16 +148,17 @@ impl Batch<'_> {
         other: &Register,
     ) -> Result<(), RegisterReadError> {
         let conn = &self.engine.conn;
-        let RegisterHead { promised, accepted: state } = register::load_head(conn, slot, key)?;
-        let promised = promised.max(other.promised);
+        let RegisterHead { promised_ballot, accepted: state } =
+            register::load_head(conn, slot, key)?;
+        let promised_ballot = promised_ballot.max(other.promised);
 
         let ballot = state.as_ref().map(|state| state.ballot);
         if let Some(newer) = other.accepted.as_ref().filter(|theirs| Some(theirs.ballot) > ballot) {
             let stub = self.with_stub(slot, key, newer)?;
             let newer = stub.as_ref().unwrap_or(newer);
-            register::put_accepted(conn, slot, key, newer, promised, state)?;
+            register::put_accepted(conn, slot, key, newer, promised_ballot, state)?;
         } else {
-            register::put_promise(conn, slot, key, promised, state.as_ref())?;
+            register::put_promise(conn, slot, key, promised_ballot, state.as_ref())?;
         }
         Ok(())
     }

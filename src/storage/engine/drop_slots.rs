@@ -77,7 +77,7 @@ impl Batch<'_> {
         if is_in_own_slot
             && let Ok(key) = Key::new(raw_key.clone())
             && let Some(found) = record::verify(&self.engine.conn, slot, &key)?
-            && found.intact.is_some()
+            && found.intact_row.is_some()
         {
             return self.delete_record(token, &key, &found);
         }
@@ -95,13 +95,13 @@ impl Batch<'_> {
 
     /// Invalidates the slot's Merkle hashes, because we cannot tell what a damaged row contributed
     /// to them. The row's real key is unknown too, so the whole cache has to be cleared.
-    fn invalidate_hashes(&mut self, slot: Slot, count: SlotCount) {
+    fn invalidate_hashes(&mut self, slot: Slot, count_delta: SlotCount) {
         self.engine.cache.clear();
         let leaf = Leaf((slot.index() * Leaf::PER_SLOT) as u16);
-        self.counter_changes.rows.push(HashTreeChange {
+        self.counter_changes.row_changes.push(HashTreeChange {
             leaf,
-            count,
-            sum: HashSum::default(),
+            count_delta,
+            hash_delta: HashSum::default(),
             needs_recount: true,
         });
     }
@@ -130,7 +130,7 @@ fn next_records(
         let placement = walk.advance(row)?;
         let (stored_slot, raw_key) = slot_walk::slot_and_key(row)?;
         match placement {
-            RowPlacement::End => break,
+            RowPlacement::EndOfWalk => break,
             RowPlacement::WrongSlot
                 if stored_slot != i64::from(slot.0) && seed.token(raw_key).slot() != slot =>
             {
@@ -209,7 +209,7 @@ impl Batch<'_> {
                 let is_in_own_slot = i64::from(seed.token(raw_key).slot().0) == *stored_slot;
                 if is_in_own_slot
                     && let Ok(key) = Key::new(raw_key.clone())
-                    && LoadedRow::from_row(row, &key)?.intact.is_some()
+                    && LoadedRow::from_row(row, &key)?.intact_row.is_some()
                 {
                     return Ok(None);
                 }

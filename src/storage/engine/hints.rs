@@ -34,8 +34,10 @@ impl Batch<'_> {
         let bytes = (key.as_bytes().len() + record.content_bytes()) as u64;
         let headroom =
             (self.engine.hint_bytes_max + old_bytes).saturating_sub(self.hint_counters().bytes());
-        let existing =
-            found.as_ref().zip(stored).map(|(hint, stored)| (stored.version, hint.counted));
+        let existing = found
+            .as_ref()
+            .zip(stored)
+            .map(|(hint, stored)| (stored.version, hint.counts_toward_quorum));
 
         match replica::decide_hint(existing, record.version, counted, bytes, headroom) {
             HintRule::Full => {
@@ -43,7 +45,7 @@ impl Batch<'_> {
                 self.engine.counters.on_hint_rejected(stored_bytes);
                 return Ok(ReplicaReply::Refused(Refusal::HintsFull));
             }
-            HintRule::Kept => return Ok(ReplicaReply::Hinted),
+            HintRule::AlreadyStored => return Ok(ReplicaReply::Hinted),
             HintRule::Promote => {
                 conn.prepare_cached(
                     "UPDATE hints SET counted = 1 WHERE target = ?1 AND slot = ?2 AND key = ?3",
@@ -62,7 +64,7 @@ impl Batch<'_> {
 
                 self.hints_stored += 1;
                 self.record_disk_change(key, Some(target), Some(record));
-                self.changes.push(KeyChange::from_record(key, record));
+                self.key_changes.push(KeyChange::from_record(key, record));
             }
         }
 
@@ -86,7 +88,7 @@ impl Batch<'_> {
     }
 
     pub(super) fn drop_hints(&mut self, kept_before_ms: u64, limit: u64) -> rusqlite::Result<u64> {
-        let targets: Vec<NodeNum> = self.hint_counters().targets.keys().copied().collect();
+        let targets: Vec<NodeNum> = self.hint_counters().by_target.keys().copied().collect();
         let mut dropped = 0;
 
         for target in targets {
@@ -95,7 +97,7 @@ impl Batch<'_> {
                 removed += u64::from(self.remove_hint(target, slot, &key, |_| true)?);
             }
 
-            self.hint_counters().targets.entry(target).or_default().dropped += removed;
+            self.hint_counters().by_target.entry(target).or_default().dropped += removed;
             dropped += removed;
         }
         Ok(dropped)
@@ -150,19 +152,19 @@ impl Batch<'_> {
     /// Returns the hint totals, including this transaction's uncommitted changes.
     fn hint_counters(&mut self) -> &mut HintCounters {
         let counters = &self.engine.counters;
-        self.counter_changes.hints.get_or_insert_with(|| counters.hints())
+        self.counter_changes.hint_totals.get_or_insert_with(|| counters.hints())
     }
 
     fn add_to_totals(&mut self, target: NodeNum, bytes: u64) {
         let now_ms = self.now.wall_ms;
-        let totals = self.hint_counters().targets.entry(target).or_default();
+        let totals = self.hint_counters().by_target.entry(target).or_default();
         totals.oldest_ms = if totals.count == 0 { now_ms } else { totals.oldest_ms.min(now_ms) };
         totals.count += 1;
         totals.bytes += bytes;
     }
 
     fn subtract_from_totals(&mut self, target: NodeNum, hint: &LoadedHint) {
-        let totals = self.hint_counters().targets.entry(target).or_default();
+        let totals = self.hint_counters().by_target.entry(target).or_default();
         totals.count = totals.count.saturating_sub(1);
         totals.bytes = totals.bytes.saturating_sub(hint.row.size.bytes);
         self.targets_with_removed_hints.insert(target);
@@ -182,7 +184,7 @@ impl Batch<'_> {
                      SELECT min(kept_at_ms) FROM hints WHERE target = ?1 AND counted = 1)",
                 )?
                 .query_row([target.0], |row| row.get::<_, i64>(0))?;
-            self.hint_counters().targets.entry(target).or_default().oldest_ms = oldest as u64;
+            self.hint_counters().by_target.entry(target).or_default().oldest_ms = oldest as u64;
         }
         Ok(())
     }

@@ -54,8 +54,8 @@ pub struct Engine {
     pub(crate) counters: Arc<Counters>,
     pub(crate) floors: Arc<FloorTable>,
     pub(crate) cache: Arc<RecordCache>,
-    changes: Arc<ChangeLog>,
-    pub(crate) observer: Arc<OnceLock<Arc<dyn CommitObserver>>>,
+    change_log: Arc<ChangeLog>,
+    pub(crate) commit_observer: Arc<OnceLock<Arc<dyn CommitObserver>>>,
     node: NodeNum,
     durability: SyncMode,
     hint_bytes_max: u64,
@@ -99,8 +99,8 @@ impl Engine {
             counters,
             floors,
             cache: Arc::new(RecordCache::new(0)),
-            changes: Arc::default(),
-            observer: Arc::default(),
+            change_log: Arc::default(),
+            commit_observer: Arc::default(),
             node,
             durability,
             hint_bytes_max,
@@ -123,7 +123,7 @@ impl Engine {
 
     /// Sets the change log to which future commits add their changes.
     pub(crate) fn set_change_log(&mut self, changes: &Arc<ChangeLog>) {
-        self.changes = Arc::clone(changes);
+        self.change_log = Arc::clone(changes);
     }
 
     /// Applies a batch in order, in one transaction. Returns one outcome per mutation.
@@ -150,11 +150,11 @@ impl Engine {
 
             self.roll_back()?;
             match abort {
-                BatchAbort::Damaged(index) => damaged.push(index),
-                BatchAbort::Statement(error) => {
+                BatchAbort::DamagedPage(index) => damaged.push(index),
+                BatchAbort::StatementFailed(error) => {
                     break Err(self.classify_error(&error, BatchError::from_sqlite));
                 }
-                BatchAbort::Commit(error) => {
+                BatchAbort::CommitFailed(error) => {
                     break Err(self.classify_error(&error, BatchError::from_commit_error));
                 }
             }
@@ -200,13 +200,13 @@ impl Engine {
                 Ok(outcome) => outcomes.push(outcome),
                 Err(e) if is_damage(&e) => {
                     self.report_damage(mutation, &e);
-                    return Err(BatchAbort::Damaged(index));
+                    return Err(BatchAbort::DamagedPage(index));
                 }
                 Err(e) => return Err(e.into()),
             }
         }
 
-        batch.commit().map_err(BatchAbort::Commit)?;
+        batch.commit().map_err(BatchAbort::CommitFailed)?;
         Ok(outcomes)
     }
 
@@ -231,7 +231,7 @@ impl Engine {
         convert: fn(&rusqlite::Error) -> BatchError,
     ) -> BatchError {
         let database = Path::new(self.conn.path().unwrap_or_default());
-        if is_quota_exhausted(error, database) { BatchError::Full } else { convert(error) }
+        if is_quota_exhausted(error, database) { BatchError::DiskFull } else { convert(error) }
     }
 
     fn roll_back(&self) -> Result<(), BatchError> {
@@ -254,14 +254,14 @@ impl std::fmt::Debug for Engine {
 
 enum BatchAbort {
     /// The mutation at this index hit a damaged page.
-    Damaged(usize),
-    Statement(rusqlite::Error),
-    Commit(rusqlite::Error),
+    DamagedPage(usize),
+    StatementFailed(rusqlite::Error),
+    CommitFailed(rusqlite::Error),
 }
 
 impl From<rusqlite::Error> for BatchAbort {
     fn from(error: rusqlite::Error) -> Self {
-        BatchAbort::Statement(error)
+        BatchAbort::StatementFailed(error)
     }
 }
 
@@ -275,13 +275,13 @@ pub(crate) struct Batch<'e> {
     pub(crate) hints_stored: u64,
     /// The number of rows in the `results` table, including this batch's changes.
     result_row_count: u64,
-    log: results::LogChanges,
+    result_log_changes: results::LogChanges,
     /// The purge floors that this batch has raised or deleted.
     pub(crate) changed_floors: BTreeMap<Slot, SlotFloor>,
     /// The nodes for which this batch has removed a hint. Each one's oldest remaining hint must be
     /// looked up before the commit.
     pub(crate) targets_with_removed_hints: BTreeSet<NodeNum>,
-    pub(crate) changes: Vec<KeyChange>,
+    pub(crate) key_changes: Vec<KeyChange>,
     /// The records with which to refill the cache entries that this batch has invalidated.
     cached_rows: Vec<(Key, Option<Record>)>,
     /// The changes to report to the commit observer, if there is one.
@@ -302,10 +302,10 @@ impl<'e> Batch<'e> {
             put_statement: conn.prepare_cached(row::PUT_RECORD)?,
             hints_stored: 0,
             result_row_count: engine.result_row_count.get(),
-            log: results::LogChanges::default(),
+            result_log_changes: results::LogChanges::default(),
             changed_floors: BTreeMap::new(),
             targets_with_removed_hints: BTreeSet::new(),
-            changes: Vec::new(),
+            key_changes: Vec::new(),
             cached_rows: Vec::new(),
             disk_changes: Vec::new(),
             reason: DiskChangeReason::Request,
@@ -352,7 +352,7 @@ impl<'e> Batch<'e> {
                 self.drop_records_below_floor(floor, keys).map(Dropped)
             }
             Mutation::DropSlot { seed, slot } => self.drop_slot(*seed, *slot),
-            Mutation::DropOldCopies => self.drop_old_copies().map(done),
+            Mutation::DropRedundantRegisterValues => self.drop_old_copies().map(done),
             Mutation::Raise(floors) => self.raise_floors(floors).map(done),
             Mutation::Purge { seed, drop, age, keys } => {
                 self.purge(*seed, drop, *age, keys).map(Purged)
@@ -371,7 +371,7 @@ impl<'e> Batch<'e> {
         record: &Record,
     ) -> rusqlite::Result<ReplicaReply> {
         let floor = self.slot_floor(token.slot()).floor;
-        self.overwrite(token, key, record, Some(&floor))
+        self.write_unless_superseded(token, key, record, Some(&floor))
     }
 
     /// Writes a record, unless the stored record is newer or the purge floor rejects it.
@@ -379,7 +379,7 @@ impl<'e> Batch<'e> {
     /// Slot transfers pass no `floor`, because they carry the newest record that the other replicas
     /// have, which cannot have been purged. For the same reason, a transferred record always
     /// replaces a damaged row.
-    pub(crate) fn overwrite(
+    pub(crate) fn write_unless_superseded(
         &mut self,
         token: Token,
         key: &Key,
@@ -443,7 +443,7 @@ impl<'e> Batch<'e> {
         columns.put(&mut self.put_statement, params![token.slot().0, key.as_bytes()])?;
 
         self.update_index(token, key, old, Some(record))?;
-        self.changes.push(KeyChange::from_record(key, record));
+        self.key_changes.push(KeyChange::from_record(key, record));
         Ok(())
     }
 
@@ -476,8 +476,8 @@ impl<'e> Batch<'e> {
         self.record_disk_change(key, None, new);
         self.update_expiry(token, key, stored, new)?;
         self.update_tombstones(token, key, stored, new)?;
-        self.counter_changes.rows.push(HashTreeChange::new(token, key, old, new));
-        if self.engine.cache.hide(key) {
+        self.counter_changes.row_changes.push(HashTreeChange::new(token, key, old, new));
+        if self.engine.cache.invalidate(key) {
             self.cached_rows.push((key.clone(), new.cloned()));
         }
         Ok(())
@@ -489,7 +489,7 @@ impl<'e> Batch<'e> {
         hint_for: Option<NodeNum>,
         record: Option<&Record>,
     ) {
-        if self.engine.observer.get().is_some() {
+        if self.engine.commit_observer.get().is_some() {
             let record = record.cloned();
             self.disk_changes.push(DiskChange {
                 key: key.clone(),
@@ -504,7 +504,8 @@ impl<'e> Batch<'e> {
     fn commit(mut self) -> Result<(), rusqlite::Error> {
         self.update_oldest_hints()?;
 
-        let observer = if self.disk_changes.is_empty() { None } else { self.engine.observer.get() };
+        let observer =
+            if self.disk_changes.is_empty() { None } else { self.engine.commit_observer.get() };
         if let Some(observer) = observer {
             observer.before_commit(&self.disk_changes);
         }
@@ -517,8 +518,10 @@ impl<'e> Batch<'e> {
         self.engine.floors.set(self.changed_floors.into_iter());
         self.engine.cache.on_commit(&self.cached_rows);
         self.engine.result_row_count.set(self.result_row_count);
-        self.engine.result_log.on_commit(self.log.added, &self.log.removed);
-        self.engine.changes.add(self.changes);
+        self.engine
+            .result_log
+            .on_commit(self.result_log_changes.added, &self.result_log_changes.removed);
+        self.engine.change_log.add(self.key_changes);
         self.metrics.hints_stored.increment(self.hints_stored);
         Ok(())
     }

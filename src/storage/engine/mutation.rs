@@ -89,7 +89,7 @@ pub enum Mutation {
         slot: Slot,
     },
     /// Drops the next batch of redundant values that an older release left in registers.
-    DropOldCopies,
+    DropRedundantRegisterValues,
     /// Raises the purge floor and the ballot cutoff (seal) of each slot.
     Raise(Vec<(Slot, SlotFloor)>),
     /// Deletes the tombstones and registers of `keys` where the purge rules allow it. Each key is
@@ -189,7 +189,7 @@ impl Mutation {
             | Mutation::ExpireResults { .. }
             | Mutation::Purge { .. }
             | Mutation::DropCovered { .. }
-            | Mutation::DropOldCopies
+            | Mutation::DropRedundantRegisterValues
             | Mutation::Discard { .. } => false,
         }
     }

@@ -107,7 +107,7 @@ impl Batch<'_> {
 
         let found = record::verify(&self.engine.conn, slot, key)?;
         let token = key.token(seed);
-        if found.as_ref().is_some_and(|row| row.intact.is_none() || token.slot() != slot) {
+        if found.as_ref().is_some_and(|row| row.intact_row.is_none() || token.slot() != slot) {
             // Leave a damaged or misplaced row alone, since we cannot tell whether it is safe to
             // purge.
             return Ok(dropped);

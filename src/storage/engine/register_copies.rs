@@ -44,7 +44,8 @@ impl Engine {
         }
     }
 
-    /// Whether registers written by an older release still need [`Mutation::DropOldCopies`].
+    /// Whether registers written by an older release still need
+    /// [`Mutation::DropRedundantRegisterValues`].
     pub(crate) fn has_old_copies(&self) -> bool {
         let sql = "SELECT EXISTS (SELECT 1 FROM old_copies)";
         self.conn.query_row(sql, [], |row| row.get(0)).unwrap_or(false)
@@ -66,7 +67,8 @@ impl Batch<'_> {
             row.and_then(|row| stub::replace_if_redundant(key, accepted, row, INLINE_BYTES_MAX));
         let Some(stub) = stub else { return Ok(None) };
 
-        let is_intact = record::verify(conn, slot, key)?.is_some_and(|row| row.intact.is_some());
+        let is_intact =
+            record::verify(conn, slot, key)?.is_some_and(|row| row.intact_row.is_some());
         Ok(is_intact.then_some(stub))
     }
 
@@ -93,7 +95,7 @@ impl Batch<'_> {
         row: &Record,
     ) -> Result<Option<i64>, RegisterReadError> {
         let conn = &self.engine.conn;
-        let Some(RegisterHead { promised, accepted: Some(mut state) }) =
+        let Some(RegisterHead { promised_ballot, accepted: Some(mut state) }) =
             register::find_head(conn, slot, key)?
         else {
             return Ok(None);
@@ -123,7 +125,7 @@ impl Batch<'_> {
             }
             _ => None,
         };
-        register::put_accepted(conn, slot, key, &stub, promised, Some(state))?;
+        register::put_accepted(conn, slot, key, &stub, promised_ballot, Some(state))?;
         Ok(released_id)
     }
 

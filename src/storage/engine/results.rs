@@ -39,7 +39,7 @@ impl Batch<'_> {
         if self.result_row_count > 0 {
             rows.extend(results::find(conn, slot, id)?);
         }
-        for position in self.engine.result_log.positions(slot, id, &self.log.added) {
+        for position in self.engine.result_log.positions(slot, id, &self.result_log_changes.added) {
             rows.extend(result_log::read(conn, slot, position)?);
         }
 
@@ -55,7 +55,8 @@ impl Batch<'_> {
     }
 
     fn logged_results(&self) -> usize {
-        (self.engine.result_log.len() + self.log.added.len()).saturating_sub(self.log.removed.len())
+        (self.engine.result_log.len() + self.result_log_changes.added.len())
+            .saturating_sub(self.result_log_changes.removed.len())
     }
 
     pub(crate) fn store_results(
@@ -84,7 +85,7 @@ impl Batch<'_> {
             if let Some(position) = self.next_position(result)? {
                 conn.prepare_cached(APPEND_RESULT)?
                     .execute(params![position, slot.0, id_bytes, bytes, checksum])?;
-                self.log.added.insert((fingerprint(slot, *id), position));
+                self.result_log_changes.added.insert((fingerprint(slot, *id), position));
                 continue;
             }
 
@@ -104,7 +105,7 @@ impl Batch<'_> {
             return Ok(None);
         }
 
-        let last = match self.log.last_position {
+        let last = match self.result_log_changes.last_position {
             Some(last) => last,
             None => self
                 .engine
@@ -119,7 +120,7 @@ impl Batch<'_> {
         // late.
         let expires_in_time =
             next < position_at(result.until_ms.saturating_add(RESULT_RETENTION_MS));
-        self.log.last_position = Some(if expires_in_time { next } else { last });
+        self.result_log_changes.last_position = Some(if expires_in_time { next } else { last });
         Ok(expires_in_time.then_some(next))
     }
 
@@ -133,8 +134,8 @@ impl Batch<'_> {
             conn.prepare_cached(DELETE_RESULTS_UP_TO)?.execute([last])?;
         }
         for entry in &due {
-            if !self.log.added.remove(entry) {
-                self.log.removed.insert(*entry);
+            if !self.result_log_changes.added.remove(entry) {
+                self.result_log_changes.removed.insert(*entry);
             }
         }
 

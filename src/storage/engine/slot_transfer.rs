@@ -112,7 +112,7 @@ fn read_entries(
 
 fn read_entry(conn: &Connection, slot: Slot, key: Key) -> Result<SlotEntry, UnreadableRow> {
     let record = match record::load(conn, slot, &key) {
-        Ok(Some(LoadedRow { intact: Some(intact), .. })) => Some(intact.record),
+        Ok(Some(LoadedRow { intact_row: Some(intact), .. })) => Some(intact.record),
         Ok(None) => None,
         Ok(Some(_)) => return Err(UnreadableRow::new(&key, "checksum mismatch")),
         Err(error) => return Err(UnreadableRow::new(&key, error)),
@@ -154,7 +154,7 @@ fn check_complete(
             RowPlacement::WrongSlot => {
                 return Err(UnreadableRow::new(raw_key.escape_ascii(), "key is in the wrong slot"));
             }
-            RowPlacement::End => break,
+            RowPlacement::EndOfWalk => break,
         }
     }
     Ok(())
@@ -169,10 +169,11 @@ impl Batch<'_> {
         let mut outcome = MutationOutcome::Done;
         for (token, (key, record, register)) in entries {
             if let Some(record) = record {
-                self.overwrite(*token, key, record, None)?;
+                self.write_unless_superseded(*token, key, record, None)?;
             }
             if let Some(register) = register
-                && self.merge(token.slot(), key, register)? == MutationOutcome::Damaged
+                && self.merge_peer_register(token.slot(), key, register)?
+                    == MutationOutcome::Damaged
             {
                 outcome = MutationOutcome::Damaged;
             }

@@ -20,10 +20,10 @@ const ENTRY_OVERHEAD_BYTES: usize = 320;
 /// readers cannot cache any key in its group.
 const KEY_GROUPS: usize = 4096;
 
-pub(crate) struct RecordCache(Mutex<State>);
+pub(crate) struct RecordCache(Mutex<CacheState>);
 
-struct State {
-    entries: Cache<Key, Entry, EntryWeighter>,
+struct CacheState {
+    entries: Cache<Key, CacheEntry, EntryWeighter>,
     last_commit: CommitNumber,
     /// For each key group, the latest commit that changed one of its keys. That commit may still be
     /// in progress.
@@ -34,26 +34,27 @@ struct State {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct CommitNumber(u64);
 
-enum Entry {
+enum CacheEntry {
     /// The key's record, or `None` if the key is known to have none.
     Row(Option<Record>),
     /// The entry must not be served, because a write to the row is in progress or has failed.
-    Hidden,
+    Invalidated,
 }
 
 #[derive(Clone)]
 struct EntryWeighter;
 
-impl Weighter<Key, Entry> for EntryWeighter {
-    fn weight(&self, key: &Key, entry: &Entry) -> u64 {
-        let content = if let Entry::Row(Some(record)) = entry { record.content_bytes() } else { 0 };
+impl Weighter<Key, CacheEntry> for EntryWeighter {
+    fn weight(&self, key: &Key, entry: &CacheEntry) -> u64 {
+        let content =
+            if let CacheEntry::Row(Some(record)) = entry { record.content_bytes() } else { 0 };
         (ENTRY_OVERHEAD_BYTES + key.as_bytes().len() + content) as u64
     }
 }
 
 impl RecordCache {
     pub(crate) fn new(bytes_max: u64) -> Self {
-        Self(Mutex::new(State {
+        Self(Mutex::new(CacheState {
             entries: Cache::with_weighter(bytes_max, EntryWeighter),
             last_commit: CommitNumber::default(),
             last_commit_by_group: vec![CommitNumber::default(); KEY_GROUPS].into(),
@@ -63,8 +64,8 @@ impl RecordCache {
     /// Returns `None` on a miss, and `Some(None)` if the key is known to have no row.
     pub(crate) fn get(&self, key: &Key) -> Option<Option<Record>> {
         match self.0.lock().entries.get(key)? {
-            Entry::Row(row) => Some(row.clone()),
-            Entry::Hidden => None,
+            CacheEntry::Row(row) => Some(row.clone()),
+            CacheEntry::Invalidated => None,
         }
     }
 
@@ -80,7 +81,7 @@ impl RecordCache {
         }
 
         let key = key.deep_copy();
-        let entry = Entry::Row(row.cloned());
+        let entry = CacheEntry::Row(row.cloned());
         let mut state = self.0.lock();
         if state.last_commit_by_group[group_of(&key)] <= as_of {
             state.entries.insert(key, entry);
@@ -89,12 +90,12 @@ impl RecordCache {
 
     /// Invalidates the entry for a key that the open transaction is changing. Returns whether the
     /// key was cached.
-    pub(crate) fn hide(&self, key: &Key) -> bool {
+    pub(crate) fn invalidate(&self, key: &Key) -> bool {
         let mut state = self.0.lock();
         state.last_commit_by_group[group_of(key)] = state.next_commit();
 
         let Some(mut entry) = state.entries.peek_mut(key) else { return false };
-        *entry = Entry::Hidden;
+        *entry = CacheEntry::Invalidated;
         true
     }
 
@@ -110,7 +111,11 @@ impl RecordCache {
     /// transaction had invalidated.
     pub(crate) fn on_commit(&self, rows: &[(Key, Option<Record>)]) {
         let entry_of = |row: Option<&Record>| {
-            if is_cacheable(row) { Entry::Row(row.map(Record::deep_copy)) } else { Entry::Hidden }
+            if is_cacheable(row) {
+                CacheEntry::Row(row.map(Record::deep_copy))
+            } else {
+                CacheEntry::Invalidated
+            }
         };
         let entries: Vec<_> =
             rows.iter().map(|(key, row)| (key.deep_copy(), entry_of(row.as_ref()))).collect();
@@ -125,7 +130,7 @@ impl RecordCache {
     }
 }
 
-impl State {
+impl CacheState {
     fn next_commit(&self) -> CommitNumber {
         CommitNumber(self.last_commit.0 + 1)
     }

@@ -25,21 +25,21 @@ use crate::tables::slot_count::SlotCount;
 /// The changes that a transaction makes to the counters once it is committed.
 #[derive(Debug, Default)]
 pub(crate) struct CounterChanges {
-    pub(crate) rows: SmallVec<[HashTreeChange; 16]>,
+    pub(crate) row_changes: SmallVec<[HashTreeChange; 16]>,
     /// The new hint totals of all targets; `None` if no hint changed.
-    pub(crate) hints: Option<HintCounters>,
+    pub(crate) hint_totals: Option<HintCounters>,
 }
 
 /// The totals of the stored hints, by target.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct HintCounters {
-    pub(crate) targets: BTreeMap<NodeNum, HintTotals>,
+    pub(crate) by_target: BTreeMap<NodeNum, HintTotals>,
 }
 
 impl HintCounters {
     /// Counts all hints in the database. This is only needed at startup.
     pub(crate) fn load(conn: &Connection) -> rusqlite::Result<Self> {
-        let mut targets = BTreeMap::new();
+        let mut by_target = BTreeMap::new();
         let mut select = conn.prepare(row::SELECT_HINT_TOTALS)?;
         let mut rows = select.query([])?;
 
@@ -47,17 +47,17 @@ impl HintCounters {
             let int = |column| row.get::<_, i64>(column).map(|n| n as u64);
             let totals =
                 HintTotals { count: int(1)?, bytes: int(3)?, oldest_ms: int(2)?, dropped: 0 };
-            targets.insert(NodeNum(row.get(0)?), totals);
+            by_target.insert(NodeNum(row.get(0)?), totals);
         }
-        Ok(Self { targets })
+        Ok(Self { by_target })
     }
 
     pub(crate) fn bytes(&self) -> u64 {
-        self.targets.values().map(|t| t.bytes).sum()
+        self.by_target.values().map(|t| t.bytes).sum()
     }
 
     pub(super) fn count(&self) -> u64 {
-        self.targets.values().map(|t| t.count).sum()
+        self.by_target.values().map(|t| t.count).sum()
     }
 }
 
@@ -99,7 +99,7 @@ struct RecordCounters {
     total: SlotCount,
     tree: HashTree,
     recounts: Box<[RecountState]>,
-    closing: bool,
+    is_closing: bool,
 }
 
 impl RecordCounters {
@@ -125,23 +125,23 @@ impl RecordCounters {
 pub(crate) struct SlotRecount {
     pub(crate) count: SlotCount,
     /// The hash of each Merkle leaf, or `None` if the seed for hashing keys is not known yet.
-    pub(crate) leaves: Option<Vec<HashSum>>,
+    pub(crate) leaf_hashes: Option<Vec<HashSum>>,
 }
 
 /// A slot's counters at the moment that a recount opened its snapshot.
 pub(crate) struct CounterSnapshot {
     count: SlotCount,
-    leaves: Vec<HashSum>,
+    leaf_hashes: Vec<HashSum>,
     invalidation_count: u64,
 }
 
 /// The counters of a store, shared by its threads and by callers that need totals.
 pub(crate) struct Counters {
     commit_gate: Mutex<()>,
-    rows: Mutex<RecordCounters>,
+    record_counters: Mutex<RecordCounters>,
     /// Wakes the counter thread when a slot needs a recount or the store is closing.
-    wake: Condvar,
-    hints: Mutex<HintCounters>,
+    recount_wakeup: Condvar,
+    hint_counters: Mutex<HintCounters>,
     hint_count: AtomicU64,
     /// The total size of the stored hints when a new one was last rejected for lack of space. It is
     /// 0 if hint storage is not full.
@@ -157,16 +157,16 @@ impl Counters {
             total: SlotCount::default(),
             tree: HashTree::new(),
             recounts: vec![RecountState::NEEDS_RECOUNT; Slot::COUNT].into(),
-            closing: false,
+            is_closing: false,
         };
 
         Self {
             commit_gate: Mutex::new(()),
-            rows: Mutex::new(rows),
-            wake: Condvar::new(),
+            record_counters: Mutex::new(rows),
+            recount_wakeup: Condvar::new(),
             hint_count: AtomicU64::new(hints.count()),
             hint_bytes_at_last_rejection: AtomicU64::new(0),
-            hints: Mutex::new(hints),
+            hint_counters: Mutex::new(hints),
             file_bytes: AtomicU64::new(0),
             wal_bytes: AtomicU64::new(0),
         }
@@ -180,21 +180,23 @@ impl Counters {
 
     /// Applies a commit's changes to the counters. The caller must hold the `commit_gate` lock.
     pub(crate) fn apply(&self, changes: CounterChanges) {
-        if !changes.rows.is_empty() {
-            let mut rows = self.rows.lock();
-            for HashTreeChange { leaf, count, sum, needs_recount } in changes.rows {
-                rows.merge(leaf.slot(), count, 1);
-                rows.tree.add(leaf, sum);
+        if !changes.row_changes.is_empty() {
+            let mut rows = self.record_counters.lock();
+            for HashTreeChange { leaf, count_delta, hash_delta, needs_recount } in
+                changes.row_changes
+            {
+                rows.merge(leaf.slot(), count_delta, 1);
+                rows.tree.add(leaf, hash_delta);
                 if needs_recount {
                     rows.recounts[leaf.slot().index()].invalidate_hashes();
-                    self.wake.notify_one();
+                    self.recount_wakeup.notify_one();
                 }
             }
         }
 
-        if let Some(hints) = changes.hints {
+        if let Some(hints) = changes.hint_totals {
             self.hint_count.store(hints.count(), Ordering::Release);
-            *self.hints.lock() = hints;
+            *self.hint_counters.lock() = hints;
         }
     }
 
@@ -202,11 +204,11 @@ impl Counters {
     /// `commit_gate` lock across this call and the opening of its database snapshot, so that the
     /// two match.
     pub(crate) fn snapshot(&self, slot: Slot) -> CounterSnapshot {
-        let rows = self.rows.lock();
+        let rows = self.record_counters.lock();
         let invalidation_count = rows.recounts[slot.index()].invalidation_count;
         CounterSnapshot {
             count: rows.slots[slot.index()],
-            leaves: rows.tree.leaf_hashes(slot),
+            leaf_hashes: rows.tree.leaf_hashes(slot),
             invalidation_count,
         }
     }
@@ -220,47 +222,47 @@ impl Counters {
         found: &SlotRecount,
         baseline: &CounterSnapshot,
     ) {
-        let mut rows = self.rows.lock();
+        let mut rows = self.record_counters.lock();
         rows.merge(slot, found.count, 1);
         rows.merge(slot, baseline.count, -1);
-        if let Some(leaves) = &found.leaves {
-            rows.tree.apply_recount(slot, leaves, &baseline.leaves);
+        if let Some(leaves) = &found.leaf_hashes {
+            rows.tree.apply_recount(slot, leaves, &baseline.leaf_hashes);
         }
 
         let recount = &mut rows.recounts[slot.index()];
         recount.has_exact_totals = true;
-        recount.has_exact_sums =
-            found.leaves.is_some() && recount.invalidation_count == baseline.invalidation_count;
+        recount.has_exact_sums = found.leaf_hashes.is_some()
+            && recount.invalidation_count == baseline.invalidation_count;
     }
 
     /// Invalidates a slot's Merkle hashes and schedules a recount.
     pub(crate) fn invalidate_hashes(&self, slot: Slot) {
-        self.rows.lock().recounts[slot.index()].invalidate_hashes();
-        self.wake.notify_one();
+        self.record_counters.lock().recounts[slot.index()].invalidate_hashes();
+        self.recount_wakeup.notify_one();
     }
 
     /// Records that a write was rejected because of a damaged row in this slot.
     pub(crate) fn on_write_rejected(&self, slot: Slot) {
-        self.rows.lock().recounts[slot.index()].has_rejected_write = true;
+        self.record_counters.lock().recounts[slot.index()].has_rejected_write = true;
     }
 
     /// Records that a recount failed, so that it is retried later.
     pub(super) fn on_recount_failed(&self, slot: Slot) {
-        self.rows.lock().recounts[slot.index()].has_failed = true;
+        self.record_counters.lock().recounts[slot.index()].has_failed = true;
     }
 
     /// Returns a slot that needs a recount.
     pub(crate) fn take_slot_to_recount(&self) -> Option<Slot> {
-        self.rows.lock().take_slot_to_recount()
+        self.record_counters.lock().take_slot_to_recount()
     }
 
     /// Waits for a slot that needs a recount. Returns `None` after [`Counters::stop_recounts`]. A
     /// failed recount is retried after `retry_after`, or when the slot's hashes are invalidated
     /// again.
     pub(super) fn wait_for_slot_to_recount(&self, retry_after: Duration) -> Option<Slot> {
-        let mut rows = self.rows.lock();
+        let mut rows = self.record_counters.lock();
         loop {
-            if rows.closing {
+            if rows.is_closing {
                 return None;
             }
             if let Some(slot) = rows.take_slot_to_recount() {
@@ -268,8 +270,8 @@ impl Counters {
             }
 
             if !rows.has_failed_recount() {
-                self.wake.wait(&mut rows);
-            } else if self.wake.wait_for(&mut rows, retry_after).timed_out() {
+                self.recount_wakeup.wait(&mut rows);
+            } else if self.recount_wakeup.wait_for(&mut rows, retry_after).timed_out() {
                 for recount in &mut rows.recounts {
                     recount.is_due |= recount.has_failed;
                 }
@@ -278,13 +280,13 @@ impl Counters {
     }
 
     pub(crate) fn stop_recounts(&self) {
-        self.rows.lock().closing = true;
-        self.wake.notify_all();
+        self.record_counters.lock().is_closing = true;
+        self.recount_wakeup.notify_all();
     }
 
     /// Returns each slot's Merkle hash in order, with `None` for slots that need a recount.
     pub(crate) fn slot_sums(&self) -> Vec<Option<HashSum>> {
-        let rows = self.rows.lock();
+        let rows = self.record_counters.lock();
         Slot::all()
             .map(|slot| rows.recounts[slot.index()].has_exact_sums.then(|| rows.tree.slot(slot)))
             .collect()
@@ -298,7 +300,7 @@ impl Counters {
 
     /// Returns a slot's totals and leaf hashes, or `None` if the slot needs a recount.
     pub(super) fn slot(&self, slot: Slot) -> Option<(SlotCount, Vec<HashSum>)> {
-        let rows = self.rows.lock();
+        let rows = self.record_counters.lock();
         rows.recounts[slot.index()]
             .has_exact_sums
             .then(|| (rows.slots[slot.index()], rows.tree.leaf_hashes(slot)))
@@ -307,7 +309,7 @@ impl Counters {
     /// Initializes a slot's counters from the values saved at shutdown, which avoids a recount.
     /// Must be called before anything else changes the counters.
     pub(crate) fn restore(&self, slot: Slot, count: SlotCount, leaves: &[HashSum]) {
-        let mut rows = self.rows.lock();
+        let mut rows = self.record_counters.lock();
         rows.merge(slot, count, 1);
         rows.tree.apply_recount(slot, leaves, &[HashSum::default(); Leaf::PER_SLOT]);
         rows.recounts[slot.index()] = RecountState {
@@ -320,14 +322,14 @@ impl Counters {
 
     /// Returns the number of tombstones in a slot, or `None` if it has not been counted yet.
     pub(crate) fn tombstone_count(&self, slot: Slot) -> Option<u64> {
-        let rows = self.rows.lock();
+        let rows = self.record_counters.lock();
         rows.recounts[slot.index()]
             .has_exact_totals
             .then(|| rows.slots[slot.index()].tombstones.max(0) as u64)
     }
 
     pub(crate) fn hints(&self) -> HintCounters {
-        self.hints.lock().clone()
+        self.hint_counters.lock().clone()
     }
 
     pub(crate) fn on_hint_rejected(&self, stored_bytes: u64) {
@@ -338,7 +340,7 @@ impl Counters {
     /// until usage has dropped by 10%.
     pub(crate) fn has_full_hints(&self) -> bool {
         let full_at = self.hint_bytes_at_last_rejection.load(Ordering::Relaxed);
-        if full_at > 0 && self.hints.lock().bytes() < full_at - full_at / 10 {
+        if full_at > 0 && self.hint_counters.lock().bytes() < full_at - full_at / 10 {
             self.hint_bytes_at_last_rejection.store(0, Ordering::Relaxed);
             return false;
         }
@@ -351,9 +353,9 @@ impl Counters {
             return SmallVec::new();
         }
 
-        self.hints
+        self.hint_counters
             .lock()
-            .targets
+            .by_target
             .iter()
             .filter(|(_, totals)| totals.count > 0)
             .map(|(target, _)| *target)
@@ -366,7 +368,7 @@ impl Counters {
     }
 
     pub(crate) fn totals(&self, writable: bool) -> StoreTotals {
-        let rows = self.rows.lock();
+        let rows = self.record_counters.lock();
         // A slot's totals may be negative until it has been counted.
         let non_negative = |n: i64| n.max(0) as u64;
 

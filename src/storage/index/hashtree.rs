@@ -13,8 +13,8 @@ use crate::tables::slot_count::{RowSize, SlotCount};
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct HashTreeChange {
     pub(crate) leaf: Leaf,
-    pub(crate) count: SlotCount,
-    pub(crate) sum: HashSum,
+    pub(crate) count_delta: SlotCount,
+    pub(crate) hash_delta: HashSum,
     /// Set if the old row was damaged. Its hash cannot be subtracted from the tree, so the slot
     /// must be recounted.
     pub(crate) needs_recount: bool,
@@ -30,22 +30,22 @@ impl HashTreeChange {
         new: Option<&Record>,
     ) -> Self {
         let hash = |record: &Record| HashSum::for_record(token, &record.version, record.checksum);
-        let mut sum = HashSum::default();
-        let mut count = SlotCount::default();
+        let mut hash_delta = HashSum::default();
+        let mut count_delta = SlotCount::default();
 
         if let Some(new) = new {
-            sum.add(hash(new));
-            count.add(RowSize::from_record(key, new), 1);
+            hash_delta.add(hash(new));
+            count_delta.add(RowSize::from_record(key, new), 1);
         }
         if let Some(old) = old {
             if let Some(record) = old.record() {
-                sum.remove(hash(record));
+                hash_delta.remove(hash(record));
             }
-            count.add(old.size, -1);
+            count_delta.add(old.size, -1);
         }
 
-        let needs_recount = old.is_some_and(|old| old.intact.is_none());
-        Self { leaf: Leaf::from_token(token), count, sum, needs_recount }
+        let needs_recount = old.is_some_and(|old| old.intact_row.is_none());
+        Self { leaf: Leaf::from_token(token), count_delta, hash_delta, needs_recount }
     }
 }
 

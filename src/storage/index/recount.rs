@@ -113,7 +113,7 @@ fn count_rows(
     }
 
     let sums_are_known = seed.is_some() || count == SlotCount::default();
-    Ok(SlotRecount { count, leaves: sums_are_known.then_some(leaves) })
+    Ok(SlotRecount { count, leaf_hashes: sums_are_known.then_some(leaves) })
 }
 
 /// Returns a row's contribution to the Merkle tree, or `None` if the row is damaged. A row with a

@@ -23,7 +23,7 @@ use crate::tables::slot_count::SlotCount;
 struct SavedSlot {
     slot: Slot,
     count: SlotCount,
-    leaves: Vec<HashSum>,
+    leaf_hashes: Vec<HashSum>,
 }
 
 /// Saves the counters and their checksum in one transaction. Nothing may be written afterward.
@@ -73,8 +73,8 @@ pub(crate) fn restore(
                 slots = saved.len(),
                 "loaded the Merkle tree hashes that were saved at the last stop"
             );
-            for SavedSlot { slot, count, leaves } in &saved {
-                counters.restore(*slot, *count, leaves);
+            for SavedSlot { slot, count, leaf_hashes } in &saved {
+                counters.restore(*slot, *count, leaf_hashes);
             }
         }
         Ok(_) => log::warn!("the saved Merkle tree hashes are damaged; recounting the records"),
@@ -98,15 +98,15 @@ fn load(conn: &Connection) -> rusqlite::Result<(Vec<SavedSlot>, u64)> {
     while let Some(row) = rows.next()? {
         let slot = Slot(row.get(0)?);
         let count = SlotCount { keys: row.get(1)?, tombstones: row.get(2)?, bytes: row.get(3)? };
-        let leaves: Vec<u8> = row.get(4)?;
+        let leaf_hashes: Vec<u8> = row.get(4)?;
         let stored_checksum = row.get::<_, i64>(5)? as u64;
-        if stored_checksum != checksum(slot, count, &leaves) {
+        if stored_checksum != checksum(slot, count, &leaf_hashes) {
             continue;
         }
 
-        let Some(leaves) = hashtree::decode(&leaves) else { continue };
+        let Some(leaf_hashes) = hashtree::decode(&leaf_hashes) else { continue };
         total_checksum.update(&stored_checksum.to_le_bytes());
-        saved.push(SavedSlot { slot, count, leaves });
+        saved.push(SavedSlot { slot, count, leaf_hashes });
     }
     Ok((saved, total_checksum.digest()))
 }

@@ -28,7 +28,7 @@ const CHUNK_BYTES_MAX: u64 = 4 * 1024 * 1024;
 pub(crate) struct LeafScan {
     seed: TokenSeed,
     slot: Slot,
-    leaves: [bool; Leaf::PER_SLOT],
+    selected_leaves: [bool; Leaf::PER_SLOT],
     contents: LeafContents,
     /// The key after which to continue. It is empty at the start of the slot.
     resume_after: Vec<u8>,
@@ -47,7 +47,7 @@ impl LeafScan {
         Self {
             seed,
             slot,
-            leaves: is_selected,
+            selected_leaves: is_selected,
             contents: LeafContents::default(),
             resume_after: Vec::new(),
             is_scanning_registers: false,
@@ -83,7 +83,7 @@ impl LeafScan {
             let placement = walk.advance(row)?;
             let (stored_slot, raw_key) = slot_walk::slot_and_key(row)?;
             let token = match placement {
-                RowPlacement::End => break,
+                RowPlacement::EndOfWalk => break,
                 RowPlacement::WrongSlot => {
                     metrics.report_damaged_row(
                         slot,
@@ -97,7 +97,7 @@ impl LeafScan {
             };
 
             rows_read += 1;
-            if self.leaves[Leaf::from_token(token).index_in_slot()] {
+            if self.selected_leaves[Leaf::from_token(token).index_in_slot()] {
                 bytes += self.add_row(conn, metrics, row, token, raw_key)?;
             }
             if rows_read >= CHUNK_ROWS_MAX || bytes >= CHUNK_BYTES_MAX {
@@ -163,7 +163,8 @@ impl ChunkedScan for LeafScan {
             self.read_records(conn, metrics)
         }?;
 
-        let registers_follow = !self.is_scanning_registers && self.leaves == [true; Leaf::PER_SLOT];
+        let registers_follow =
+            !self.is_scanning_registers && self.selected_leaves == [true; Leaf::PER_SLOT];
         let has_more = next.is_some() || registers_follow;
         self.is_scanning_registers |= next.is_none();
         self.resume_after = next.unwrap_or_default();
@@ -203,10 +204,10 @@ pub(crate) fn load_records(
         looked_up += 1;
         match record::load(conn, *slot, key).map_err(damaged)? {
             None => {}
-            Some(LoadedRow { intact: Some(intact), size, .. }) => {
+            Some(LoadedRow { intact_row: Some(intact), size, .. }) => {
                 page.add((key.clone(), intact.record), size.bytes)
             }
-            Some(LoadedRow { intact: None, .. }) => {
+            Some(LoadedRow { intact_row: None, .. }) => {
                 metrics.report_damaged_row(*slot, key, &"checksum mismatch")
             }
         }

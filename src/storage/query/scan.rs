@@ -59,14 +59,17 @@ pub(crate) fn read_page(
 type ScannedCopy = Option<RecordInfo>;
 
 /// An intact copy of a key, and where it is stored.
-struct Candidate {
+struct CandidateCopy {
     info: RecordInfo,
     hint_target: Option<NodeNum>,
 }
 
 /// Returns the newer of two copies. If either is damaged (`None`), there is no telling which is
 /// newer, so the result is damaged too.
-fn newer(current: Option<Candidate>, other: Option<Candidate>) -> Option<Candidate> {
+fn newer_copy(
+    current: Option<CandidateCopy>,
+    other: Option<CandidateCopy>,
+) -> Option<CandidateCopy> {
     let (current, other) = current.zip(other)?;
     Some(if other.info.supersedes(&current.info) { other } else { current })
 }
@@ -74,7 +77,7 @@ fn newer(current: Option<Candidate>, other: Option<Candidate>) -> Option<Candida
 /// A key, and the newest copy found among its record and its hints.
 struct MergedKey {
     key: Key,
-    copy: ScannedCopy,
+    newest_copy: ScannedCopy,
     /// Whether the key came from the records, as opposed to only from hints.
     has_row: bool,
 }
@@ -85,7 +88,7 @@ struct ScanRange {
     hint_target: Option<NodeNum>,
     buffer: VecDeque<(Key, ScannedCopy)>,
     /// Where the next chunk starts, or `None` if the range is exhausted.
-    next: Option<Bytes>,
+    next_position: Option<Bytes>,
     /// The number of rows to read in the next chunk.
     chunk_rows: usize,
     /// The total number of rows requested by all earlier chunks.
@@ -102,7 +105,7 @@ struct ScanMerge<'a> {
     scan: &'a ScanRequest,
     ranges: Vec<ScanRange>,
     /// A min-heap of each range's next key, paired with the range's index.
-    heads: BinaryHeap<Reverse<(Key, usize)>>,
+    next_keys: BinaryHeap<Reverse<(Key, usize)>>,
     uncertain_slots: SlotSet,
 }
 
@@ -128,7 +131,7 @@ impl<'a> ScanMerge<'a> {
             slot,
             hint_target,
             buffer: VecDeque::new(),
-            next: Some(from.clone()),
+            next_position: Some(from.clone()),
             chunk_rows,
             rows_requested: 0,
             omitted_tombstones: 0,
@@ -146,7 +149,7 @@ impl<'a> ScanMerge<'a> {
             seed,
             scan,
             ranges,
-            heads: BinaryHeap::new(),
+            next_keys: BinaryHeap::new(),
             uncertain_slots: SlotSet::NONE,
         }
     }
@@ -157,14 +160,15 @@ impl<'a> ScanMerge<'a> {
         }
 
         let mut builder = ScanPageBuilder::new(self.scan);
-        while let Some(MergedKey { key, copy, has_row }) = self.next()? {
+        while let Some(MergedKey { key, newest_copy, has_row }) = self.next_key()? {
             // When tombstones are being omitted, we see one here only if its slot has reached the
             // limit on omissions. End the page at this key to bound the scan's work.
-            let is_tombstone = copy.as_ref().is_some_and(|copy| copy.tombstone);
+            let is_tombstone =
+                newest_copy.as_ref().is_some_and(|newest_copy| newest_copy.tombstone);
             let is_last = self.scan.omitted_max > 0 && has_row && is_tombstone;
             let resume_at = is_last.then(|| position_after(&key));
 
-            match builder.push(key, copy) {
+            match builder.push(key, newest_copy) {
                 ScanStep::Continue => {
                     if let Some(resume_at) = resume_at {
                         builder.end_at(resume_at);
@@ -180,17 +184,17 @@ impl<'a> ScanMerge<'a> {
         Ok(ScanPage { doubtful: self.uncertain_slots, has_omitted, ..builder.finish() })
     }
 
-    fn next(&mut self) -> rusqlite::Result<Option<MergedKey>> {
-        let Some(Reverse((key, first))) = self.heads.pop() else { return Ok(None) };
+    fn next_key(&mut self) -> rusqlite::Result<Option<MergedKey>> {
+        let Some(Reverse((key, first))) = self.next_keys.pop() else { return Ok(None) };
         let slot = self.ranges[first].slot;
         // The heap breaks ties by index, and records come before hints in `ranges`. If the key has
         // a record, it is therefore popped first.
         let has_row = self.ranges[first].hint_target.is_none();
 
-        let mut newest = self.take(first)?;
-        while self.heads.peek().is_some_and(|Reverse((next, _))| *next == key) {
-            let Some(Reverse((_, index))) = self.heads.pop() else { break };
-            newest = newer(newest, self.take(index)?);
+        let mut newest = self.pop_from_range(first)?;
+        while self.next_keys.peek().is_some_and(|Reverse((next, _))| *next == key) {
+            let Some(Reverse((_, index))) = self.next_keys.pop() else { break };
+            newest = newer_copy(newest, self.pop_from_range(index)?);
         }
 
         // The scan may have skipped a tombstone for this key that is newer than the key's hints.
@@ -199,25 +203,25 @@ impl<'a> ScanMerge<'a> {
             && let Some(row) = record::load(self.conn, slot, &key)?
         {
             let info = row.record().map(|record| RecordInfo::from_record(record, true));
-            newest = newer(newest, info.map(|info| Candidate { info, hint_target: None }));
+            newest = newer_copy(newest, info.map(|info| CandidateCopy { info, hint_target: None }));
         }
 
-        let copy = match newest {
+        let newest_copy = match newest {
             Some(candidate) => self.with_value(candidate, slot, &key)?,
             None => None,
         };
-        Ok(Some(MergedKey { key, copy, has_row }))
+        Ok(Some(MergedKey { key, newest_copy, has_row }))
     }
 
     /// Removes and returns a range's next record or hint, and pushes the following key onto the
     /// heap. Returns `None` if the removed entry is damaged.
-    fn take(&mut self, index: usize) -> rusqlite::Result<Option<Candidate>> {
+    fn pop_from_range(&mut self, index: usize) -> rusqlite::Result<Option<CandidateCopy>> {
         let range = &mut self.ranges[index];
         let hint_target = range.hint_target;
         let copy = range.buffer.pop_front().and_then(|(_, copy)| copy);
 
         self.push_head(index)?;
-        Ok(copy.map(|info| Candidate { info, hint_target }))
+        Ok(copy.map(|info| CandidateCopy { info, hint_target }))
     }
 
     /// Pushes a range's first key onto the heap, reading another chunk if necessary.
@@ -226,22 +230,24 @@ impl<'a> ScanMerge<'a> {
             self.read_chunk(index)?;
         }
         if let Some((key, _)) = self.ranges[index].buffer.front() {
-            self.heads.push(Reverse((key.clone(), index)));
+            self.next_keys.push(Reverse((key.clone(), index)));
         }
         Ok(())
     }
 
     /// Advances every range to this position.
     fn seek(&mut self, position: &Bytes) -> rusqlite::Result<()> {
-        self.heads.clear();
+        self.next_keys.clear();
         for index in 0..self.ranges.len() {
             let range = &mut self.ranges[index];
             while range.buffer.front().is_some_and(|(key, _)| key.as_bytes() < &position[..]) {
                 range.buffer.pop_front();
             }
 
-            if range.buffer.is_empty() && range.next.as_ref().is_some_and(|next| next < position) {
-                range.next = Some(position.clone());
+            if range.buffer.is_empty()
+                && range.next_position.as_ref().is_some_and(|next| next < position)
+            {
+                range.next_position = Some(position.clone());
                 self.start_range(index)?;
             } else {
                 self.push_head(index)?;
@@ -253,9 +259,9 @@ impl<'a> ScanMerge<'a> {
     /// Starts reading a range after a seek. Also checks the preceding row, because if that row is
     /// damaged, its real key could lie inside the range.
     fn start_range(&mut self, index: usize) -> rusqlite::Result<()> {
-        let ScanRange { slot, hint_target, next, .. } = &self.ranges[index];
+        let ScanRange { slot, hint_target, next_position, .. } = &self.ranges[index];
         if hint_target.is_none()
-            && let Some(position) = next
+            && let Some(position) = next_position
             && !slot_walk::is_intact_before(self.conn, self.seed, *slot, position)?
         {
             self.metrics.report_damaged_row(
@@ -270,7 +276,7 @@ impl<'a> ScanMerge<'a> {
 
     fn read_chunk(&mut self, index: usize) -> rusqlite::Result<()> {
         let range = &mut self.ranges[index];
-        let Some(from) = range.next.take() else { return Ok(()) };
+        let Some(from) = range.next_position.take() else { return Ok(()) };
 
         match range.hint_target {
             None => read_records(
@@ -291,10 +297,10 @@ impl<'a> ScanMerge<'a> {
         // only a few more.
         range.rows_requested += range.chunk_rows;
         range.chunk_rows = (range.rows_requested / 2).clamp(2, CHUNK_ROWS_MAX);
-        if range.next.is_some()
+        if range.next_position.is_some()
             && let Some((last, _)) = range.buffer.back()
         {
-            range.next = Some(position_after(last));
+            range.next_position = Some(position_after(last));
         }
         Ok(())
     }
@@ -303,11 +309,11 @@ impl<'a> ScanMerge<'a> {
     /// Otherwise, returns only the metadata.
     fn with_value(
         &self,
-        candidate: Candidate,
+        candidate: CandidateCopy,
         slot: Slot,
         key: &Key,
     ) -> rusqlite::Result<ScannedCopy> {
-        let Candidate { info, hint_target } = candidate;
+        let CandidateCopy { info, hint_target } = candidate;
         if !self.scan.values {
             return Ok(Some(RecordInfo { value: None, ..info }));
         }
@@ -324,11 +330,11 @@ impl<'a> ScanMerge<'a> {
             }
         };
 
-        let intact = loaded.and_then(|LoadedRow { intact, .. }| intact);
-        if intact.is_none() {
+        let intact_row = loaded.and_then(|LoadedRow { intact_row, .. }| intact_row);
+        if intact_row.is_none() {
             self.metrics.report_damaged_row(slot, key, &"checksum mismatch");
         }
-        Ok(intact.map(|intact| RecordInfo::from_record(&intact.record, true)))
+        Ok(intact_row.map(|intact_row| RecordInfo::from_record(&intact_row.record, true)))
     }
 }
 
@@ -360,7 +366,7 @@ fn read_records(
                 doubtful.insert(slot);
                 continue;
             }
-            RowPlacement::End => return Ok(()),
+            RowPlacement::EndOfWalk => return Ok(()),
         }
 
         if range.omitted_tombstones < range.omitted_tombstones_max
@@ -396,7 +402,7 @@ fn read_records(
         let rows_max = if copy.is_some() { range.chunk_rows } else { CHUNK_ROWS_MAX + 1 };
         range.buffer.push_back((key, copy));
         if range.buffer.len() >= rows_max {
-            range.next = Some(from.clone());
+            range.next_position = Some(from.clone());
             return Ok(());
         }
     }
@@ -433,7 +439,8 @@ fn read_hints(
         range.buffer.push_back((key, copy));
     }
 
-    range.next = (rows_read == range.chunk_rows && !range.buffer.is_empty()).then(|| from.clone());
+    range.next_position =
+        (rows_read == range.chunk_rows && !range.buffer.is_empty()).then(|| from.clone());
     Ok(())
 }
 
@@ -446,7 +453,7 @@ fn read_copy(
 ) -> rusqlite::Result<ScannedCopy> {
     Ok(match row::read_info(row, key)? {
         RowInfo::Whole(record) => Some(RecordInfo::from_record(&record, true)),
-        RowInfo::Metadata(info) => Some(info),
+        RowInfo::MetadataOnly(info) => Some(info),
         RowInfo::Damaged => {
             metrics.report_damaged_row(slot, key, &damage_reason);
             None

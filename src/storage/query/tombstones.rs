@@ -239,7 +239,7 @@ impl UnsettledRegisterScan {
 
         // Give a damaged record the lowest version, so that it is not mistaken for a purged one.
         let version = stored.map(|row| row.record().map(|r| r.version).unwrap_or_default());
-        let register = Register { promised: head.promised, accepted: Some(accepted) };
+        let register = Register { promised: head.promised_ballot, accepted: Some(accepted) };
         if purge::has_unfinished_write(&register, version.as_ref(), &self.floor) {
             if self.result.unsettled.len() < UNSETTLED_KEYS_PER_SLOT_MAX {
                 self.result.unsettled.push(key);

@@ -161,7 +161,7 @@ fn open_checked(
     let engine = match Engine::open(&path, options.node, options.durability, options.hint_bytes_max)
     {
         Err(OpenError::NewerSchema { found, .. })
-            if last_run.schema.is_some_and(|written| written != found) =>
+            if last_run.schema_version.is_some_and(|written| written != found) =>
         {
             return Err(damaged(format!(
                 "it has schema {found}, but was last opened with a different schema"

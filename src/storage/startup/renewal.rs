@@ -33,7 +33,7 @@ pub(crate) fn forget_promises(
         None => None,
     };
 
-    let retention = Retention { keep_hints: true, sole_copy_slots, topology: topology.as_ref() };
+    let retention = RetainedData { keep_hints: true, sole_copy_slots, topology: topology.as_ref() };
     delete_promises(conn, &retention).map_err(sqlite_error)?;
     singletons::save_disk_mark(conn, keeps_instance_above.unwrap_or_default())
         .map_err(sqlite_error)?;
@@ -69,7 +69,7 @@ pub(super) fn renewed_identity(identity: Identity, entropy: &dyn Entropy) -> Ide
 }
 
 /// The data that [`delete_promises`] keeps, besides records, tokens and the clock reservation.
-pub(crate) struct Retention<'a> {
+pub(crate) struct RetainedData<'a> {
     pub(crate) keep_hints: bool,
     /// Slots that no other node has. Their registers and purge floors are kept.
     pub(crate) sole_copy_slots: &'a [Slot],
@@ -79,7 +79,7 @@ pub(crate) struct Retention<'a> {
 /// Deletes the old instance's Paxos and purge state, which a new instance must not inherit.
 pub(crate) fn delete_promises(
     conn: &Connection,
-    retention: &Retention<'_>,
+    retention: &RetainedData<'_>,
 ) -> rusqlite::Result<()> {
     conn.pragma_update(None, "synchronous", "FULL")?;
     let transaction = conn.unchecked_transaction()?;

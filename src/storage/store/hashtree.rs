@@ -28,7 +28,7 @@ impl HashTreeStore for SqliteStore {
             return std::future::ready(Ok(LeafContents::default())).boxed();
         };
 
-        let pool = self.pool.clone();
+        let pool = self.read_pool.clone();
         let counters = self.counters.clone();
         let scan = LeafScan::new(seed, slot, &leaves);
         async move { Ok(pool.run_in_chunks(scan).await?.finish(&counters)) }.boxed()
@@ -46,6 +46,6 @@ impl HashTreeStore for SqliteStore {
     }
 
     fn records(&self, keys: Vec<(Slot, Key)>) -> StoreFuture<RecordPage> {
-        self.pool.read(move |conn, metrics| leaf_contents::load_records(conn, metrics, &keys))
+        self.read_pool.read(move |conn, metrics| leaf_contents::load_records(conn, metrics, &keys))
     }
 }

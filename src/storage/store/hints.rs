@@ -19,10 +19,10 @@ impl HintStore for SqliteStore {
         after: Option<(Slot, Key)>,
         limit: usize,
     ) -> StoreFuture<Vec<Hint>> {
-        let page = self.pool.read(move |conn, metrics| {
+        let page = self.read_pool.read(move |conn, metrics| {
             reader::scan_hints(conn, metrics, target, after.as_ref(), limit)
         });
-        let writes = self.writes.clone();
+        let writes = self.write_queue.clone();
 
         async move {
             let (hints, damaged) = page.await?;
@@ -48,7 +48,7 @@ impl HintStore for SqliteStore {
     }
 
     fn drop_hints_before(&self, kept_before_ms: u64) -> StoreFuture<u64> {
-        let writes = self.writes.clone();
+        let writes = self.write_queue.clone();
         let metrics = self.status.metrics.clone();
 
         async move {
@@ -71,6 +71,6 @@ impl HintStore for SqliteStore {
     }
 
     fn hint_totals(&self) -> Vec<(NodeNum, HintTotals)> {
-        self.counters.hints().targets.into_iter().collect()
+        self.counters.hints().by_target.into_iter().collect()
     }
 }

@@ -49,17 +49,17 @@ fn reader_count() -> usize {
 
 /// A node's database, and the threads that serve it.
 pub struct SqliteStore {
-    pub(crate) writes: Arc<WriteQueue>,
-    reads: Arc<ReadQueue>,
-    values: Arc<ValuePool>,
-    pub(crate) pool: Arc<ReadPool>,
+    pub(crate) write_queue: Arc<WriteQueue>,
+    read_queue: Arc<ReadQueue>,
+    value_pool: Arc<ValuePool>,
+    pub(crate) read_pool: Arc<ReadPool>,
     status: Arc<StoreStatus>,
     pub(crate) counters: Arc<Counters>,
     pub(crate) floors: Arc<FloorTable>,
     pub(crate) cache: Arc<RecordCache>,
     result_log: Arc<ResultLog>,
-    changes: Arc<ChangeLog>,
-    observer: Arc<OnceLock<Arc<dyn CommitObserver>>>,
+    change_log: Arc<ChangeLog>,
+    commit_observer: Arc<OnceLock<Arc<dyn CommitObserver>>>,
     identity: Arc<Mutex<Identity>>,
     checkpointer: Arc<Checkpointer>,
     backups: Arc<Backups>,
@@ -70,8 +70,8 @@ pub struct SqliteStore {
 struct Threads {
     writer: JoinHandle<()>,
     readers: Vec<JoinHandle<()>>,
-    pool: JoinHandle<()>,
-    counter: JoinHandle<()>,
+    read_pool: JoinHandle<()>,
+    recounter: JoinHandle<()>,
     page_checker: Option<(InterruptHandle, JoinHandle<()>)>,
     /// The checkpointer thread. On exit, it returns the store's last open connection and whether
     /// the whole log was checkpointed.
@@ -107,7 +107,7 @@ impl SqliteStore {
             readers: (0..reader_count())
                 .map(|_| connect(pages.reader_role))
                 .collect::<Result<_, _>>()?,
-            counter: connect(Role::UnmappedReader)?,
+            recounter: connect(Role::UnmappedReader)?,
             checkpointer: connect(Role::Checkpointer)?,
             page_checker: if pages.pages_checked {
                 None
@@ -122,8 +122,8 @@ impl SqliteStore {
         status.set_has_other_replicas(identity.has_peers());
 
         let counters = engine.counters.clone();
-        let changes = Arc::new(ChangeLog::new(entropy.u64()));
-        engine.set_change_log(&changes);
+        let change_log = Arc::new(ChangeLog::new(entropy.u64()));
+        engine.set_change_log(&change_log);
 
         let disk = Disk::new(database.clone(), dir.wal_path(), options.wal_bytes_max);
         disk.measure(&engine.conn, &status);
@@ -135,17 +135,17 @@ impl SqliteStore {
                 .map_err(io_error)?;
 
         let store = Self {
-            writes: Arc::new(WriteQueue::new(options.memory.write_queue_bytes)),
-            values: ValuePool::new(options.memory.read_bytes),
-            reads: Arc::default(),
-            pool: Arc::new(pool),
+            write_queue: Arc::new(WriteQueue::new(options.memory.write_queue_bytes)),
+            value_pool: ValuePool::new(options.memory.read_bytes),
+            read_queue: Arc::default(),
+            read_pool: Arc::new(pool),
             status,
             counters,
             floors: engine.floors.clone(),
             cache: engine.cache.clone(),
             result_log: engine.result_log.clone(),
-            observer: engine.observer.clone(),
-            changes,
+            commit_observer: engine.commit_observer.clone(),
+            change_log,
             identity: Arc::new(Mutex::new(identity)),
             checkpointer: Arc::new(checkpointer),
             backups: Arc::default(),
@@ -163,14 +163,14 @@ impl SqliteStore {
         &self,
         engine: Engine,
         conns: Connections,
-        pool: PoolThread,
+        read_pool: PoolThread,
         dir: Arc<DataDir>,
         watermarks: PrefixRules<u8>,
     ) -> io::Result<Threads> {
         let readers = conns.readers.into_iter().map(|conn| self.spawn_reader(conn));
         let readers = readers.collect::<io::Result<_>>()?;
-        let pool = spawn("a3-pool", &self.status, move || pool.run())?;
-        let counter = self.spawn_counter(conns.counter)?;
+        let read_pool = spawn("a3-pool", &self.status, move || read_pool.run())?;
+        let recounter = self.spawn_counter(conns.recounter)?;
         let walker = conns.page_checker.map(|conn| self.spawn_page_checker(conn)).transpose()?;
 
         let file = Arc::new(File::options().read(true).write(true).open(dir.database_path())?);
@@ -179,8 +179,8 @@ impl SqliteStore {
         let writer = WriterThread {
             watermarks,
             engine,
-            queue: self.writes.clone(),
-            values: self.values.clone(),
+            queue: self.write_queue.clone(),
+            value_pool: self.value_pool.clone(),
             status: self.status.clone(),
             checkpointer: self.checkpointer.clone(),
         };
@@ -189,8 +189,8 @@ impl SqliteStore {
         Ok(Threads {
             writer,
             readers,
-            pool,
-            counter,
+            read_pool,
+            recounter,
             page_checker: walker,
             checkpointer,
             file,
@@ -201,11 +201,11 @@ impl SqliteStore {
     fn spawn_reader(&self, conn: Connection) -> io::Result<JoinHandle<()>> {
         let reader = ReaderThread {
             conn,
-            queue: self.reads.clone(),
+            queue: self.read_queue.clone(),
             counters: self.counters.clone(),
             floors: self.floors.clone(),
             cache: self.cache.clone(),
-            values: self.values.clone(),
+            value_pool: self.value_pool.clone(),
             status: self.status.clone(),
             identity: self.identity.clone(),
         };
@@ -255,20 +255,20 @@ impl SqliteStore {
         let Some(threads) = self.threads.lock().take() else { return };
         self.status.set_fault(None);
         self.backups.close();
-        self.writes.close();
+        self.write_queue.close();
         join(threads.writer);
 
         // Clear the cache, so that later reads reach the closed queue and are rejected.
         self.cache.clear();
-        self.reads.close();
+        self.read_queue.close();
         for reader in threads.readers {
             join(reader);
         }
-        self.pool.close();
-        join(threads.pool);
+        self.read_pool.close();
+        join(threads.read_pool);
 
         self.counters.stop_recounts();
-        join(threads.counter);
+        join(threads.recounter);
         if let Some((interrupt, walker)) = threads.page_checker {
             interrupt.interrupt();
             join(walker);
@@ -296,7 +296,7 @@ impl SqliteStore {
 
     /// Returns the memory budget for large values being read, which is shared with the mesh.
     pub fn read_value_pool(&self) -> Arc<ValuePool> {
-        Arc::clone(&self.values)
+        Arc::clone(&self.value_pool)
     }
 
     /// Injects or clears a disk fault for `a3 dev`.
@@ -307,17 +307,17 @@ impl SqliteStore {
     /// Registers an observer for all future changes to records and hints. Only the first call has
     /// any effect.
     pub fn set_commit_observer(&self, observer: Arc<dyn CommitObserver>) {
-        self.observer.get_or_init(|| observer);
+        self.commit_observer.get_or_init(|| observer);
     }
 
     pub(crate) fn mutate(&self, mutation: Mutation) -> StoreFuture<MutationOutcome> {
-        submit_mutation(&self.writes, mutation)
+        submit_mutation(&self.write_queue, mutation)
     }
 }
 
 struct Connections {
     readers: Vec<Connection>,
-    counter: Connection,
+    recounter: Connection,
     checkpointer: Connection,
     /// The connection for the background page check, or `None` if no such check is needed.
     page_checker: Option<Connection>,

@@ -31,7 +31,7 @@ impl NodeStateStore for SqliteStore {
         let (caller, result) = oneshot::channel();
         let current = self.identity.clone();
         let status = self.status.clone();
-        self.writes.push_task(Box::new(move || {
+        self.write_queue.push_task(Box::new(move || {
             // The caller may have stopped waiting.
             let _ = caller.send(identity::update(&dir, &current, &status, update));
         }));
@@ -39,7 +39,7 @@ impl NodeStateStore for SqliteStore {
     }
 
     fn topology(&self) -> StoreFuture<Option<Topology>> {
-        self.pool.read(|conn, _| singletons::load_topology(conn))
+        self.read_pool.read(|conn, _| singletons::load_topology(conn))
     }
 
     fn save_topology(&self, topology: Arc<Topology>) -> StoreFuture<()> {
@@ -47,7 +47,7 @@ impl NodeStateStore for SqliteStore {
     }
 
     fn bootstrap_proposal(&self) -> StoreFuture<Option<Topology>> {
-        self.pool.read(|conn, _| singletons::load_proposal(conn))
+        self.read_pool.read(|conn, _| singletons::load_proposal(conn))
     }
 
     fn save_bootstrap_proposal(&self, topology: Arc<Topology>) -> StoreFuture<()> {
@@ -55,7 +55,7 @@ impl NodeStateStore for SqliteStore {
     }
 
     fn vote(&self) -> StoreFuture<Option<Vote>> {
-        self.pool.read(|conn, _| singletons::load_vote(conn))
+        self.read_pool.read(|conn, _| singletons::load_vote(conn))
     }
 
     fn save_vote(&self, vote: Vote) -> StoreFuture<()> {
@@ -63,7 +63,7 @@ impl NodeStateStore for SqliteStore {
     }
 
     fn access_list(&self) -> StoreFuture<AccessList> {
-        self.pool.read(|conn, _| tokens::load(conn))
+        self.read_pool.read(|conn, _| tokens::load(conn))
     }
 
     fn save_tokens(&self, changes: Vec<(AccessId, Option<ListedToken>)>) -> StoreFuture<()> {
@@ -71,7 +71,7 @@ impl NodeStateStore for SqliteStore {
     }
 
     fn clock_reservation(&self) -> StoreFuture<Hlc> {
-        self.pool.read(|conn, _| singletons::clock_reservation(conn))
+        self.read_pool.read(|conn, _| singletons::clock_reservation(conn))
     }
 
     fn reserve_clock(&self, until: Hlc) -> StoreFuture<()> {

@@ -20,7 +20,7 @@ impl PurgeStore for SqliteStore {
     }
 
     fn survey(&self, slots: SlotSet) -> StoreFuture<Vec<SlotSurvey>> {
-        let pool = self.pool.clone();
+        let pool = self.read_pool.clone();
         let floors = self.floors.clone();
         let counters = self.counters.clone();
 
@@ -37,7 +37,7 @@ impl PurgeStore for SqliteStore {
     }
 
     fn max_tombstone_version(&self, slot: Slot, up_to: Hlc) -> StoreFuture<Version> {
-        let pool = self.pool.clone();
+        let pool = self.read_pool.clone();
         let scan = MaxTombstoneVersionScan::new(slot, up_to);
         async move { Ok(pool.run_in_chunks(scan).await?.max_version) }.boxed()
     }
@@ -49,7 +49,7 @@ impl PurgeStore for SqliteStore {
             return std::future::ready(Ok(SlotSet::NONE)).boxed();
         }
 
-        let pool = self.pool.clone();
+        let pool = self.read_pool.clone();
         async move { Ok(pool.run_in_chunks(HintedSlotsScan::new(up_to)).await?.hinted_slots) }
             .boxed()
     }
@@ -57,7 +57,7 @@ impl PurgeStore for SqliteStore {
     fn seal(&self, slots: SlotSet, up_to: Hlc) -> StoreFuture<Vec<SealResult>> {
         let seal = SlotFloor { sealed: up_to, ..SlotFloor::default() };
         let commit = self.mutate(Mutation::Raise(slots.iter().map(|slot| (slot, seal)).collect()));
-        let pool = self.pool.clone();
+        let pool = self.read_pool.clone();
         let floors = self.floors.clone();
 
         async move {
@@ -83,8 +83,8 @@ impl PurgeStore for SqliteStore {
         drops: Vec<DropRequest>,
         age: RegisterRetention,
     ) -> StoreFuture<DropResult> {
-        let pool = self.pool.clone();
-        let writes = self.writes.clone();
+        let pool = self.read_pool.clone();
+        let writes = self.write_queue.clone();
         let seed = token_seed(&NodeStateStore::identity(self));
 
         async move {

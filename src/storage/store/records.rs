@@ -52,12 +52,12 @@ impl RecordStore for SqliteStore {
 
         if !reads.is_empty() {
             self.status.metrics.cache_misses.increment(reads.len() as u64);
-            for (read, refusal) in self.reads.push(reads.into_iter(), QUEUE_LEN_MAX) {
+            for (read, refusal) in self.read_queue.push(reads.into_iter(), QUEUE_LEN_MAX) {
                 read.reply_to.send(Ok(ReplicaReply::Refused(refusal)));
             }
         }
         if !jobs.is_empty() {
-            self.writes.push(jobs.into_iter(), QUEUE_LEN_MAX);
+            self.write_queue.push(jobs.into_iter(), QUEUE_LEN_MAX);
         }
     }
 
@@ -81,7 +81,7 @@ impl RecordStore for SqliteStore {
     fn scan(&self, scan: ScanRequest) -> StoreFuture<ScanPage> {
         let counters = self.counters.clone();
         let identity = self.identity.clone();
-        self.pool.read(move |conn, metrics| {
+        self.read_pool.read(move |conn, metrics| {
             scan::read_page(
                 conn,
                 metrics,
@@ -93,15 +93,15 @@ impl RecordStore for SqliteStore {
     }
 
     fn changes(&self) -> Arc<ChangeLog> {
-        Arc::clone(&self.changes)
+        Arc::clone(&self.change_log)
     }
 
     fn expire_results(&self, now: Hlc, limit: usize) -> StoreFuture<u64> {
         // Usually nothing has expired, so check with a read before involving the writer.
-        let is_due = self.pool.read(move |conn, metrics| {
+        let is_due = self.read_pool.read(move |conn, metrics| {
             result_log::has_expired_results(conn, now).map_err(|error| read_error(metrics, error))
         });
-        let writes = self.writes.clone();
+        let writes = self.write_queue.clone();
 
         async move {
             if !is_due.await? {
@@ -115,8 +115,9 @@ impl RecordStore for SqliteStore {
 
     fn expire_values(&self, now: Hlc, limit: usize) -> StoreFuture<Vec<(Key, Record)>> {
         // Usually nothing has expired, so check with a read before involving the writer.
-        let is_due = self.pool.read(move |conn, metrics| has_expired_values(conn, metrics, now));
-        let writes = self.writes.clone();
+        let is_due =
+            self.read_pool.read(move |conn, metrics| has_expired_values(conn, metrics, now));
+        let writes = self.write_queue.clone();
 
         async move {
             if !is_due.await? {
@@ -138,7 +139,7 @@ impl RecordStore for SqliteStore {
         };
 
         let source = BackupSource {
-            pool: self.pool.clone(),
+            read_pool: self.read_pool.clone(),
             checkpointer: self.checkpointer.clone(),
             file: Arc::clone(file),
             copy_path: dir.backup_path(),

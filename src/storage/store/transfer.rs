@@ -53,7 +53,7 @@ impl TransferStore for SqliteStore {
     fn slot_page(&self, slot: Slot, after: Option<Key>) -> StoreFuture<SlotPage> {
         let floors = self.floors.clone();
         let seed = token_seed(&self.identity.lock());
-        self.pool.read(move |conn, metrics| {
+        self.read_pool.read(move |conn, metrics| {
             slot_transfer::read_page(conn, metrics, seed, &floors, slot, after.as_ref())
         })
     }
@@ -69,7 +69,7 @@ impl TransferStore for SqliteStore {
         limit: usize,
     ) -> StoreFuture<Vec<StoredResult>> {
         let log = self.result_log.clone();
-        self.pool.read(move |conn, metrics| {
+        self.read_pool.read(move |conn, metrics| {
             log.read_page(conn, slot, after, limit).map_err(|error| read_error(metrics, error))
         })
     }
@@ -83,6 +83,6 @@ impl TransferStore for SqliteStore {
     }
 
     fn drop_slots(&self, slots: SlotSet) -> StoreFuture<u64> {
-        drop_slots(self.writes.clone(), token_seed(&self.identity.lock()), slots)
+        drop_slots(self.write_queue.clone(), token_seed(&self.identity.lock()), slots)
     }
 }

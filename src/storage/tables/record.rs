@@ -79,8 +79,8 @@ fn find_by(
     let mut select = conn.prepare_cached(query)?;
     let found = select.query_row(params![slot.0, key.as_bytes()], |columns| {
         let mut found = FoundRow { row: LoadedRow::from_row(columns, key)?, unread_value: None };
-        if found.row.intact.is_none()
-            && let RowInfo::Metadata(info) = row::read_info(columns, key)?
+        if found.row.intact_row.is_none()
+            && let RowInfo::MetadataOnly(info) = row::read_info(columns, key)?
         {
             found.unread_value =
                 columns.get::<_, i64>(RECORD_COLUMN_COUNT).ok().map(|id| (info, id));
@@ -104,9 +104,9 @@ impl FoundRow {
         blob.read_at_exact(&mut bytes, 0)?;
 
         let record = build_record(info, bytes.into());
-        let intact =
+        let intact_row =
             record.is_intact(key).then_some(IntactRow { record, large_value_id: Some(id) });
-        Ok(LoadedRow { intact, ..self.row })
+        Ok(LoadedRow { intact_row, ..self.row })
     }
 
     fn verify(self, conn: &Connection, key: &Key) -> rusqlite::Result<LoadedRow> {
@@ -114,7 +114,7 @@ impl FoundRow {
         let record = build_record(info, Bytes::new());
         let is_intact = is_value_of(conn, id, key, &record)?;
         Ok(LoadedRow {
-            intact: is_intact.then_some(IntactRow { record, large_value_id: Some(id) }),
+            intact_row: is_intact.then_some(IntactRow { record, large_value_id: Some(id) }),
             ..self.row
         })
     }

@@ -195,17 +195,17 @@ pub(crate) fn promise_and_results(
     slot: Slot,
     key: &Key,
 ) -> Result<Option<(Ballot, Option<IdempotencyHistory>)>, RegisterReadError> {
-    let RegisterHead { promised, accepted } = load_head(conn, slot, key)?;
+    let RegisterHead { promised_ballot, accepted } = load_head(conn, slot, key)?;
     let results = match accepted {
         Some(state) => {
             let (_, results) =
                 decode(&state.bytes).ok_or(RegisterReadError::Damaged(INVALID_STATE))?;
             Some(results)
         }
-        None if promised == Ballot::default() => return Ok(None),
+        None if promised_ballot == Ballot::default() => return Ok(None),
         None => None,
     };
-    Ok(Some((promised, results)))
+    Ok(Some((promised_ballot, results)))
 }
 
 /// Deletes a key's register and its large value. The register must have been verified, because a
@@ -228,7 +228,7 @@ pub(crate) fn read(
     slot: Slot,
     key: &Key,
 ) -> Result<Option<Register>, RegisterReadError> {
-    let RegisterHead { promised, accepted: state } = load_head(conn, slot, key)?;
+    let RegisterHead { promised_ballot: promised, accepted: state } = load_head(conn, slot, key)?;
     let accepted = state.map(|state| load_accepted(conn, slot, key, &state)).transpose()?;
     let register = Register { promised, accepted };
     Ok((register != Register::default()).then_some(register))
@@ -293,7 +293,7 @@ pub(crate) fn intact_record(
     damage: &'static str,
 ) -> Result<Option<Record>, RegisterReadError> {
     let Some(row) = found else { return Ok(None) };
-    let intact = row.intact.ok_or(RegisterReadError::Damaged(damage))?;
+    let intact = row.intact_row.ok_or(RegisterReadError::Damaged(damage))?;
     Ok(Some(intact.record))
 }
 
@@ -301,7 +301,7 @@ pub(crate) fn intact_record(
 /// checksum. The default value stands for a key without a register.
 #[derive(Default)]
 pub(crate) struct RegisterHead {
-    pub(crate) promised: Ballot,
+    pub(crate) promised_ballot: Ballot,
     pub(crate) accepted: Option<AcceptedRow>,
 }
 
@@ -346,10 +346,10 @@ impl RegisterHead {
             }),
             None => None,
         };
-        let promised = ballot(2, 3)?;
+        let promised_ballot = ballot(2, 3)?;
 
-        let checksum = head_checksum(int(0)?, blob(1)?, promised, accepted.as_ref());
-        (int(7)? as u64 == checksum).then_some(Self { promised, accepted })
+        let checksum = head_checksum(int(0)?, blob(1)?, promised_ballot, accepted.as_ref());
+        (int(7)? as u64 == checksum).then_some(Self { promised_ballot, accepted })
     }
 }
 

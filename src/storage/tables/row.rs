@@ -179,7 +179,7 @@ pub(crate) struct LoadedRow {
     /// The unverified version, which may be readable even if the row is damaged.
     pub(crate) raw_version: Option<Version>,
     /// `None` if the row is damaged.
-    pub(crate) intact: Option<IntactRow>,
+    pub(crate) intact_row: Option<IntactRow>,
 }
 
 /// A row whose checksum is correct.
@@ -193,22 +193,23 @@ impl LoadedRow {
     /// Parses and verifies a row returned by a query that was built with `select_columns`.
     pub(crate) fn from_row(row: &Row<'_>, key: &Key) -> rusqlite::Result<Self> {
         let size = row_size(row, key.as_bytes())?;
-        let intact = parse_unverified(row).filter(|intact| intact.record.is_intact(key));
+        let intact_row =
+            parse_unverified(row).filter(|intact_row| intact_row.record.is_intact(key));
         Ok(Self {
             size,
             raw_version: version_and_checksum(row).map(|(version, _)| version),
-            intact,
+            intact_row,
         })
     }
 
     /// Returns the record, unless the row is damaged.
     pub(crate) fn record(&self) -> Option<&Record> {
-        self.intact.as_ref().map(|intact| &intact.record)
+        self.intact_row.as_ref().map(|intact| &intact.record)
     }
 
     /// Returns the ID of the large value, unless the row is damaged.
     pub(crate) fn large_value_id(&self) -> Option<i64> {
-        self.intact.as_ref().and_then(|intact| intact.large_value_id)
+        self.intact_row.as_ref().and_then(|intact| intact.large_value_id)
     }
 }
 
@@ -225,8 +226,8 @@ pub(crate) fn row_size(row: &Row<'_>, key: &[u8]) -> rusqlite::Result<RowSize> {
     };
     let bytes = key.len() as u64 + length(content_type) + value_bytes;
 
-    let tombstone = matches!((value, large), (ValueRef::Null, ValueRef::Null));
-    Ok(RowSize { tombstone, bytes })
+    let is_tombstone = matches!((value, large), (ValueRef::Null, ValueRef::Null));
+    Ok(RowSize { is_tombstone, bytes })
 }
 
 /// Returns the row's unverified version and checksum, or `None` if those columns are malformed.
@@ -244,16 +245,16 @@ pub(crate) fn version_and_checksum(row: &Row<'_>) -> Option<(Version, u64)> {
 pub(crate) enum RowInfo {
     Whole(Record),
     /// The value is in `large_values` and was not verified.
-    Metadata(RecordInfo),
+    MetadataOnly(RecordInfo),
     Damaged,
 }
 
 /// Reads a row whose large value was not selected.
 pub(crate) fn read_info(row: &Row<'_>, key: &Key) -> rusqlite::Result<RowInfo> {
     let info = if row.get_ref(COLUMN_LARGE_VALUE_ID)? == ValueRef::Null {
-        LoadedRow::from_row(row, key)?.intact.map(|intact| RowInfo::Whole(intact.record))
+        LoadedRow::from_row(row, key)?.intact_row.map(|intact| RowInfo::Whole(intact.record))
     } else {
-        parse_metadata(row).map(RowInfo::Metadata)
+        parse_metadata(row).map(RowInfo::MetadataOnly)
     };
     Ok(info.unwrap_or(RowInfo::Damaged))
 }
@@ -345,7 +346,7 @@ pub(crate) fn summary_if_large(
 ) -> Option<RecordSummary> {
     let mut select = conn.prepare_cached(SELECT_METADATA).ok()?;
     let info = select.query_row(params![slot.0, key.as_bytes()], |row| read_info(row, key));
-    let Ok(RowInfo::Metadata(info)) = info else { return None };
+    let Ok(RowInfo::MetadataOnly(info)) = info else { return None };
 
     let RecordInfo { version, written, tombstone, checksum, expires_at_ms, .. } = info;
     let live = expires_at_ms.is_none_or(|at| at > now.ms());
@@ -356,7 +357,7 @@ pub(crate) fn summary_if_large(
 /// stored.
 pub(crate) struct LoadedHint {
     pub(crate) row: LoadedRow,
-    pub(crate) counted: bool,
+    pub(crate) counts_toward_quorum: bool,
     pub(crate) kept_at_ms: u64,
 }
 
@@ -364,7 +365,7 @@ impl LoadedHint {
     pub(crate) fn from_row(row: &Row<'_>, key: &Key) -> rusqlite::Result<Self> {
         Ok(Self {
             row: LoadedRow::from_row(row, key)?,
-            counted: row.get_ref(RECORD_COLUMN_COUNT)?.as_i64().is_ok_and(|n| n != 0),
+            counts_toward_quorum: row.get_ref(RECORD_COLUMN_COUNT)?.as_i64().is_ok_and(|n| n != 0),
             kept_at_ms: row.get_ref(RECORD_COLUMN_COUNT + 1)?.as_i64().map_or(0, |ms| ms as u64),
         })
     }
@@ -386,7 +387,7 @@ pub(crate) struct RecordColumns<'a> {
     record: &'a Record,
     content_type: Option<&'a [u8]>,
     expires_at_ms: Option<i64>,
-    inline: Option<&'a [u8]>,
+    inline_value: Option<&'a [u8]>,
     /// The ID of the value's row in `large_values`.
     pub(crate) large_value_id: Option<i64>,
     large_bytes: Option<i64>,
@@ -399,7 +400,7 @@ impl<'a> RecordColumns<'a> {
             record,
             content_type: None,
             expires_at_ms: None,
-            inline: None,
+            inline_value: None,
             large_value_id: None,
             large_bytes: None,
         };
@@ -410,7 +411,7 @@ impl<'a> RecordColumns<'a> {
             columns.expires_at_ms = expires_at_ms.map(|ms| ms as i64);
             let size = key.as_bytes().len() + record.content_bytes();
             if size <= INLINE_BYTES_MAX {
-                columns.inline = Some(&bytes[..]);
+                columns.inline_value = Some(&bytes[..]);
             } else {
                 large_value = Some(&bytes[..]);
             }
@@ -471,7 +472,7 @@ impl<'a> RecordColumns<'a> {
             self.expires_at_ms,
             *checksum as i64,
             self.content_type,
-            self.inline,
+            self.inline_value,
             self.large_value_id,
             self.large_bytes,
         ];

@@ -5,7 +5,7 @@ use a3_types::{Key, Record};
 /// What one row adds to its slot's [`SlotCount`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RowSize {
-    pub(crate) tombstone: bool,
+    pub(crate) is_tombstone: bool,
     /// The combined size of the key, content type and value.
     pub(crate) bytes: u64,
 }
@@ -13,7 +13,7 @@ pub(crate) struct RowSize {
 impl RowSize {
     pub(crate) fn from_record(key: &Key, record: &Record) -> Self {
         let bytes = key.as_bytes().len() as u64 + record.content_bytes() as u64;
-        Self { tombstone: record.is_tombstone(), bytes }
+        Self { is_tombstone: record.is_tombstone(), bytes }
     }
 }
 
@@ -27,7 +27,7 @@ pub(crate) struct SlotCount {
 
 impl SlotCount {
     pub(crate) fn add(&mut self, size: RowSize, sign: i64) {
-        if size.tombstone {
+        if size.is_tombstone {
             self.tombstones += sign;
         } else {
             self.keys += sign;

@@ -23,7 +23,7 @@ pub(crate) enum RowPlacement {
     /// The row's key does not hash to its slot column, so one of the two is damaged.
     WrongSlot,
     /// The row belongs to a later slot, so the walk is over.
-    End,
+    EndOfWalk,
 }
 
 /// A walk through one slot. Pass each row of [`row::SCAN_METADATA_AFTER`] to [`SlotWalk::advance`].
@@ -73,7 +73,7 @@ impl SlotWalk {
         } else if token.slot() == self.slot {
             RowPlacement::InSlot(token)
         } else {
-            RowPlacement::End
+            RowPlacement::EndOfWalk
         })
     }
 }
@@ -130,5 +130,5 @@ pub(crate) fn is_intact(row: &Row<'_>, seed: TokenSeed) -> rusqlite::Result<bool
     }
 
     let has_large_value = row.get_ref(COLUMN_LARGE_VALUE_ID)? != rusqlite::types::ValueRef::Null;
-    Ok(has_large_value || LoadedRow::from_row(row, &key)?.intact.is_some())
+    Ok(has_large_value || LoadedRow::from_row(row, &key)?.intact_row.is_some())
 }

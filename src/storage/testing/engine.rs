@@ -27,13 +27,13 @@ impl Engine {
         }
 
         let targets = if hints { self.counters.hint_targets() } else { Default::default() };
-        let values = &a3_ports::ValuePool::new(usize::MAX);
+        let value_pool = &a3_ports::ValuePool::new(usize::MAX);
         let source = ReadSource {
             conn,
             metrics,
             seed: None,
             cache,
-            values,
+            value_pool,
             last_commit: cache.last_commit(),
         };
         reader::reply_to_read(&source, &self.floors, now, slot, key, part, &targets)

@@ -77,7 +77,13 @@ impl Rows for SqlRows {
     }
 
     fn hint_totals(&self) -> Vec<(NodeNum, HintTotals)> {
-        self.0.counters.hints().targets.into_iter().filter(|(_, totals)| totals.count > 0).collect()
+        self.0
+            .counters
+            .hints()
+            .by_target
+            .into_iter()
+            .filter(|(_, totals)| totals.count > 0)
+            .collect()
     }
 
     fn leaf_sums(&self, seed: TokenSeed, slot: Slot) -> Option<Vec<HashSum>> {

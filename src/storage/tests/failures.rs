@@ -214,7 +214,7 @@ fn full_disk_during_a_commit_leaves_the_outcome_unknown() {
     );
     assert_eq!(
         (BatchError::from_sqlite(&no_space), BatchError::from_commit_error(&no_space)),
-        (BatchError::Full, BatchError::FullInCommit)
+        (BatchError::DiskFull, BatchError::DiskFullInCommit)
     );
 }
 
@@ -257,7 +257,7 @@ fn full_disk_rejects_whole_batches_until_space_is_free() {
     engine.conn.pragma_update_and_check(None, "max_page_count", 64, |_| Ok(())).unwrap();
 
     let (stored, error) = fill(&mut engine, 0);
-    assert_eq!(error, BatchError::Full);
+    assert_eq!(error, BatchError::DiskFull);
     assert!(stored > 10);
     let rows = |engine: &Engine| {
         engine.conn.query_row("SELECT count(*) FROM records", [], |r| r.get::<_, i64>(0))
@@ -277,7 +277,7 @@ fn other_process_runs_out_of_its_quota() {
     let Some(path) = std::env::var_os(DIRECTORY_ENV_VAR) else { return };
     let mut engine = engine(Path::new(&path));
     let (stored, error) = fill(&mut engine, 0);
-    assert_eq!(error, BatchError::Full);
+    assert_eq!(error, BatchError::DiskFull);
     let count = "SELECT count(*) FROM records";
     let rows: i64 = engine.conn.query_row(count, [], |row| row.get(0)).unwrap();
     assert_eq!(rows as u64, stored);
@@ -337,7 +337,7 @@ fn store_accepts_no_writes_after_a_failed_commit() {
     // A batch ends at its limit of bytes or mutations. Here each run of the writer is one batch.
     let writer = |engine| WriterThread {
         watermarks: a3_types::PrefixRules::default(),
-        values: a3_ports::ValuePool::new(0),
+        value_pool: a3_ports::ValuePool::new(0),
         engine,
         queue: queue.clone(),
         status: status.clone(),
@@ -370,7 +370,7 @@ fn store_accepts_no_writes_after_a_failed_commit() {
 
     WriterThread {
         watermarks: a3_types::PrefixRules::default(),
-        values: a3_ports::ValuePool::new(0),
+        value_pool: a3_ports::ValuePool::new(0),
         engine: reopened_engine,
         queue,
         status,

@@ -401,7 +401,7 @@ fn full_disk_stores_no_promise() {
     let batch = || {
         changes(vec![prepare("k", 2), accept("k", accepted(2, value("k", 2, vec![2; 200_000]), 0))])
     };
-    assert_eq!(engine.apply(BatchTime::default(), &batch()), Err(BatchError::Full));
+    assert_eq!(engine.apply(BatchTime::default(), &batch()), Err(BatchError::DiskFull));
 
     limit(&engine, 200);
     let replies = engine.apply(BatchTime::default(), &batch()).unwrap();
@@ -550,7 +550,7 @@ fn legacy_copies_are_dropped_unless_newer_than_their_rows() {
 
     let mut engine = engine(dir.path());
     while engine.has_old_copies() {
-        engine.apply(BatchTime::default(), &[Mutation::DropOldCopies]).unwrap();
+        engine.apply(BatchTime::default(), &[Mutation::DropRedundantRegisterValues]).unwrap();
     }
 
     assert_eq!(large_values(&engine.conn), 150 + 50);

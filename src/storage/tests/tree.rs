@@ -239,7 +239,7 @@ fn slot_stays_uncertain_if_damage_appears_during_a_recount() {
     put(&mut engine, &damaged_key, &newer);
     records.insert(damaged_key, newer);
 
-    let found = SlotRecount { count: Default::default(), leaves: Some(leaves) };
+    let found = SlotRecount { count: Default::default(), leaf_hashes: Some(leaves) };
     engine.counters.apply_recount(slot, &found, &snapshot);
     assert_eq!(engine.leaf_sums(slot), None);
 

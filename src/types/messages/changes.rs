@@ -72,6 +72,7 @@ impl WatchFilter {
 /// A request for the entries in a replica's change log after a given position.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ChangesRequest {
+    /// The keys whose changes are requested.
     pub watched: WatchFilter,
     /// If absent, the reply reports only the log's current position.
     pub from: Option<LogPosition>,

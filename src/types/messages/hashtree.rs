@@ -25,13 +25,13 @@ use crate::version::Version;
 /// [`Span::DIGITS_MAX`] hexadecimal digits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Span {
-    digits: u8,
-    bits: u16,
+    prefix_digits: u8,
+    prefix_bits: u16,
 }
 
 impl Span {
     /// The root of the tree, which covers every token.
-    pub const ALL: Span = Span { digits: 0, bits: 0 };
+    pub const ALL: Span = Span { prefix_digits: 0, prefix_bits: 0 };
     /// The length of a leaf's token prefix, in hexadecimal digits.
     pub const DIGITS_MAX: u8 = 4;
     pub const FANOUT: usize = 16;
@@ -39,45 +39,49 @@ impl Span {
     /// Returns `None` if `digits` is too large or `bits` does not fit in that many digits.
     pub fn new(digits: u8, bits: u16) -> Option<Self> {
         (digits <= Self::DIGITS_MAX && u32::from(bits) < 1 << (4 * u32::from(digits)))
-            .then_some(Self { digits, bits })
+            .then_some(Self { prefix_digits: digits, prefix_bits: bits })
     }
 
     /// Returns the span for chunk `number`, which is one of the root's 16 children.
     pub fn chunk(number: u8) -> Self {
-        Self { digits: 1, bits: u16::from(number & 0xf) }
+        Self { prefix_digits: 1, prefix_bits: u16::from(number & 0xf) }
     }
 
     pub fn from_slot(slot: Slot) -> Self {
-        Self { digits: 2, bits: slot.0.into() }
+        Self { prefix_digits: 2, prefix_bits: slot.0.into() }
     }
 
     pub fn from_leaf(leaf: Leaf) -> Self {
-        Self { digits: 4, bits: leaf.0 }
+        Self { prefix_digits: 4, prefix_bits: leaf.0 }
     }
 
     pub fn digits(self) -> u8 {
-        self.digits
+        self.prefix_digits
     }
 
     pub fn bits(self) -> u16 {
-        self.bits
+        self.prefix_bits
     }
 
     /// Returns the span's sixteen children, in order. A leaf has none.
     pub fn children(self) -> impl Iterator<Item = Span> {
-        let count = if self.digits < Self::DIGITS_MAX { Self::FANOUT as u16 } else { 0 };
-        (0..count).map(move |part| Span { digits: self.digits + 1, bits: self.bits << 4 | part })
+        let count = if self.prefix_digits < Self::DIGITS_MAX { Self::FANOUT as u16 } else { 0 };
+        (0..count).map(move |part| Span {
+            prefix_digits: self.prefix_digits + 1,
+            prefix_bits: self.prefix_bits << 4 | part,
+        })
     }
 
     /// Returns the slot that contains the span, or `None` if the span covers several slots.
     pub fn slot(self) -> Option<Slot> {
-        (self.digits >= 2).then(|| Slot((self.bits >> (4 * (self.digits - 2))) as u8))
+        (self.prefix_digits >= 2)
+            .then(|| Slot((self.prefix_bits >> (4 * (self.prefix_digits - 2))) as u8))
     }
 
     /// Returns the leaves in the span, in order.
     pub fn leaves(self) -> impl Iterator<Item = Leaf> {
-        let shift = 4 * u32::from(Self::DIGITS_MAX - self.digits);
-        let first = u32::from(self.bits) << shift;
+        let shift = 4 * u32::from(Self::DIGITS_MAX - self.prefix_digits);
+        let first = u32::from(self.prefix_bits) << shift;
         (first..first + (1 << shift)).map(|leaf| Leaf(leaf as u16))
     }
 }
@@ -85,9 +89,9 @@ impl Span {
 impl fmt::Display for Span {
     /// Prints the digits, then an asterisk: `3f*`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match usize::from(self.digits) {
+        match usize::from(self.prefix_digits) {
             0 => f.write_str("*"),
-            digits => write!(f, "{:0digits$x}*", self.bits),
+            digits => write!(f, "{:0digits$x}*", self.prefix_bits),
         }
     }
 }

@@ -226,6 +226,7 @@ pub enum PeerReply {
     },
     ChunkHashes(ChunkHashes),
     Convergence(Box<PairConvergence>),
+    /// Answers `FetchRange`.
     Differences(LeafDifference),
     /// Answers `CompareSlot` with the differing leaves and the slot's purge floor. The floor is at
     /// least as recent as the hashes that were compared.
@@ -245,6 +246,7 @@ pub enum PeerReply {
     },
     /// Answers `FetchResults`. An empty page marks the end.
     Results(Vec<StoredResult>),
+    /// Answers `CatchUp` with the receiver's progress.
     CaughtUp(CatchUpStatus),
     /// The merged list of access tokens, which is empty if its digest matches the request's.
     Access {
@@ -259,7 +261,9 @@ pub enum PeerReply {
     },
     DiskReport(DiskReport),
     Purge(PurgeReply),
+    /// Answers `Scan`.
     Scanned(ScanPage),
+    /// Answers `Changes`.
     Changed(ChangesPage),
 }
 

@@ -183,10 +183,13 @@ pub enum PurgeReply {
         now: Hlc,
         slots: Vec<SlotSurvey>,
     },
+    /// Answers `Seal` with the result for each slot.
     Sealed(Vec<SealResult>),
+    /// Answers `Hints` with the slots that have old hints.
     Hinted(SlotSet),
     /// The floors are on disk.
     Raised,
+    /// Answers `Drop` with the numbers of deleted rows.
     Dropped(DropResult),
     Status(PurgeStatus),
     /// The replica is in a different epoch. Nothing was done.

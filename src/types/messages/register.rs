@@ -107,6 +107,7 @@ impl IdempotencyId {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct IdempotencyRecord {
     pub request: IdempotencyId,
+    /// The result to return when the request is retried.
     pub answer: IdempotentResult,
     /// The version that was written, or the one that failed the condition. It is the minimum
     /// version if the key had no record.
@@ -122,7 +123,11 @@ pub enum IdempotentResult {
     Created,
     Replaced,
     ConditionFailed,
-    Added { created: bool, sum: i64 },
+    Added {
+        created: bool,
+        sum: i64,
+    },
+    /// The update could not be applied to the key's value.
     Unfit(UpdateError),
 }
 

@@ -90,6 +90,7 @@ impl ReplicaRequest {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct RecordSummary {
     pub version: Version,
+    /// When the record was created.
     pub written: Hlc,
     /// Whether the record is a value that has not expired according to the replica's clock.
     pub live: bool,
@@ -225,7 +226,7 @@ pub enum ReplyError {
     #[error("has a newer version")]
     NewerVersion,
     #[error("has the same version with a different value")]
-    OtherValue,
+    ValueConflict,
     #[error("may have purged the record")]
     BelowFloor,
     #[error("has promised a higher ballot")]
@@ -233,7 +234,7 @@ pub enum ReplyError {
     #[error("has a newer topology (epoch {0})")]
     WrongEpoch(Epoch),
     #[error("sent an unexpected reply")]
-    WrongKind,
+    UnexpectedReply,
     #[error(transparent)]
     Refused(Refusal),
     #[error(transparent)]
@@ -253,7 +254,7 @@ impl ReplyError {
             Ok(ReplicaReply::BelowFloor { .. }) => Self::BelowFloor,
             Ok(ReplicaReply::Preempted { .. }) => Self::Preempted,
             Ok(ReplicaReply::WrongEpoch { topology }) => Self::WrongEpoch(topology.epoch),
-            Ok(_) => Self::WrongKind,
+            Ok(_) => Self::UnexpectedReply,
             Err(error) => Self::Peer(error.clone()),
         }
     }

@@ -145,6 +145,7 @@ impl Vote {
 pub enum TopologyError {
     #[error("malformed topology: {0}")]
     Malformed(#[from] serde_json::Error),
+    /// The topology was decoded, but violates an invariant.
     #[error("invalid topology: {0}")]
     Unsound(String),
 }

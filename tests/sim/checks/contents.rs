@@ -128,7 +128,8 @@ fn rejected_writes_are_not_stored(
         .filter_map(|op| op.request.text())
         .collect();
     let was_rejected_by_proposer = |op: &&Operation| {
-        op.failed_on().is_some() || op.failure().is_some_and(|f| f.kind == FailureKind::KeyReused)
+        op.failed_on().is_some()
+            || op.failure().is_some_and(|f| f.kind == FailureKind::IdempotencyKeyReused)
     };
     let refused: BTreeSet<&str> = history
         .iter()

@@ -124,7 +124,7 @@ async fn read_every_copy(
         let deadline = Instant::now() + Duration::from_secs(1);
         world.trace.log(format_args!("final read of {key:?} at {level}"));
         match node
-            .get(Get { key: key.clone(), level, deadline, purpose: ReadPurpose::Copies })
+            .get(Get { key: key.clone(), level, deadline, purpose: ReadPurpose::CompareCopies })
             .await
         {
             Ok(found) if found.copies.len() >= copies => {

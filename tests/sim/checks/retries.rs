@@ -40,7 +40,7 @@ fn check_attempts_agree(same_id: &[&Operation]) -> Verdict {
     };
 
     for op in same_id {
-        let reused = op.failure().is_some_and(|f| f.kind == FailureKind::KeyReused);
+        let reused = op.failure().is_some_and(|f| f.kind == FailureKind::IdempotencyKeyReused);
         let same = op.request == first.request;
         let violation = match final_result(op) {
             Some(_) if !same => {

@@ -193,7 +193,7 @@ pub(super) struct Comparison<'a> {
     client: &'a Client,
     host: &'a Host,
     /// The prefixes that have not been fully listed yet.
-    prefixes: &'a [Vec<u8>],
+    remaining_prefixes: &'a [Vec<u8>],
     /// The cursor for the next page of keys under `prefixes[0]`.
     cursor: Option<String>,
     buffered_records: VecDeque<ComparedRecord>,
@@ -204,12 +204,12 @@ impl<'a> Comparison<'a> {
     pub(super) fn new(
         client: &'a Client,
         host: &'a Host,
-        Prefixes(prefixes): &'a Prefixes,
+        Prefixes(remaining_prefixes): &'a Prefixes,
     ) -> Self {
         Self {
             client,
             host,
-            prefixes,
+            remaining_prefixes,
             cursor: None,
             buffered_records: VecDeque::new(),
             differences: Differences::default(),
@@ -255,13 +255,13 @@ impl<'a> Comparison<'a> {
         is_wanted: impl Fn(&Vec<u8>) -> bool,
     ) -> Result<Option<ComparedRecord>, CliError> {
         while self.buffered_records.is_empty()
-            && let [prefix, rest @ ..] = self.prefixes
+            && let [prefix, rest @ ..] = self.remaining_prefixes
         {
             let page = with_retries(self.host, async || self.fetch_page(prefix).await).await?;
             self.buffered_records = page.items;
             self.cursor = page.next;
             if self.cursor.is_none() {
-                self.prefixes = rest;
+                self.remaining_prefixes = rest;
             }
         }
 

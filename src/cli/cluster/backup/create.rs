@@ -16,7 +16,7 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use super::directory::{ClusterBackup, Manifest, TOKENS_FILE, backups_to_prune, part_name};
-use super::verify::Damage;
+use super::verify::DamagedFiles;
 use super::{
     FRAME_TIMEOUT, MISSING_SLOTS_TIMEOUT, RETRY_INTERVAL, identify_cluster, start_members_advice,
     with_retries,
@@ -68,7 +68,7 @@ pub(super) async fn run(
     backup.manifest.finished = true;
     backup.save(SystemClock.wall_ms())?;
 
-    if let Some(damage) = Damage::scan(&backup).describe() {
+    if let Some(damage) = DamagedFiles::scan(&backup).describe() {
         return Err(CliError::Failed(format!(
             "the new backup is damaged, so no older backups were deleted:\n  {damage}"
         )));
@@ -103,8 +103,8 @@ fn prune_old_backups(
             return true;
         }
 
-        let Some(damage) = Damage::scan(backup).describe() else { return true };
-        output.hint(&format!(
+        let Some(damage) = DamagedFiles::scan(backup).describe() else { return true };
+        output.print_hint(&format!(
             "a3: warning: a damaged backup does not count toward --keep:\n  {damage}"
         ));
         false

@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::compare::{Comparison, Difference, Differences, Prefixes};
 use super::directory::{ClusterBackup, latest_complete, timestamp_name};
 use super::restore_report::RestoreReport;
-use super::verify::Damage;
+use super::verify::DamagedFiles;
 use super::{
     MISSING_SLOTS_TIMEOUT, RETRY_INTERVAL, identify_cluster, start_members_advice, with_retries,
 };
@@ -106,7 +106,7 @@ impl RestoreArgs {
         let (mut backup, warning) = choose_backup(path, &cluster_id, is_resumable)?;
         let progress_path = is_resumable.then(|| progress_file(&backup, &cluster_id));
 
-        let damage = Damage::scan(&backup);
+        let damage = DamagedFiles::scan(&backup);
         let mut report = RestoreReport::new(&backup, damage.describe());
         self.exclude_damaged_files(&mut backup, &damage)?;
         prefixes.check_all_match(&backup)?;
@@ -149,7 +149,7 @@ impl RestoreArgs {
     fn exclude_damaged_files(
         &self,
         backup: &mut ClusterBackup,
-        damage: &Damage,
+        damage: &DamagedFiles,
     ) -> Result<(), CliError> {
         let total = backup.manifest.parts.len();
         damage.remove_from(&mut backup.manifest);
@@ -448,7 +448,7 @@ fn choose_backup(
     // `latest_complete` prefers backups that contain keys. Verify the empty ones first, because a
     // damaged manifest could report zero keys for a backup that does contain data.
     for empty in backups.iter().filter(|backup| backup.manifest.keys == 0) {
-        if let Some(damage) = Damage::scan(empty).describe() {
+        if let Some(damage) = DamagedFiles::scan(empty).describe() {
             unreadable.push((empty.path.clone(), CliError::Failed(damage)));
         }
     }

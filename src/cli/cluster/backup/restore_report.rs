@@ -33,7 +33,7 @@ pub(super) struct RestoreReport {
     first_refusal: Option<String>,
     /// Descriptions of what is missing from the backup itself.
     #[serde(skip)]
-    gaps: Vec<String>,
+    backup_gaps: Vec<String>,
 }
 
 impl RestoreReport {
@@ -42,7 +42,7 @@ impl RestoreReport {
             backup.manifest.describe_gaps().map(|gaps| format!("the backup is incomplete: {gaps}"));
         let damage = damage.map(|damage| format!("parts of the backup were skipped:\n  {damage}"));
         let gaps = gaps.into_iter().chain(damage).collect();
-        Self { folder: backup.path.display().to_string(), gaps, ..Self::default() }
+        Self { folder: backup.path.display().to_string(), backup_gaps: gaps, ..Self::default() }
     }
 
     pub(super) fn add(&mut self, part: &StoredFile, result: ImportBody) {
@@ -92,7 +92,7 @@ impl RestoreReport {
     /// Fails if keys are still missing. Keys that clients deleted after the backup count as missing
     /// only if the user explicitly asked for them with `--prefix`.
     pub(super) fn into_result(self, has_prefixes: bool) -> Result<(), CliError> {
-        let mut failures = self.gaps;
+        let mut failures = self.backup_gaps;
         if let Some(first) = self.first_refusal {
             failures.push(format!(
                 "the cluster refused {}. The first was {first}",

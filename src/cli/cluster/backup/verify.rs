@@ -12,9 +12,9 @@ use crate::cli::output::transfer::TransferProgressLine;
 use crate::cli::output::{self, Output};
 
 /// The damaged files in a backup, as pairs of file name and error.
-pub(super) struct Damage(Vec<(String, CliError)>);
+pub(super) struct DamagedFiles(Vec<(String, CliError)>);
 
-impl Damage {
+impl DamagedFiles {
     /// Reads every file in the backup and checks it against the manifest.
     pub(super) fn scan(backup: &ClusterBackup) -> Self {
         let ClusterBackup { path, manifest } = backup;
@@ -89,7 +89,7 @@ pub(super) fn run(path: &Path, output: Output) -> Result<(), CliError> {
     for backup in &backups {
         let dir = backup.path.display().to_string();
         let keys = backup.manifest.keys;
-        let damage = Damage::scan(backup).describe();
+        let damage = DamagedFiles::scan(backup).describe();
         let state = match (&damage, backup.manifest.describe_gaps()) {
             (Some(_), _) => "damaged",
             (None, Some(_)) => "incomplete",

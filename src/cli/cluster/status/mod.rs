@@ -56,7 +56,7 @@ struct StatusReport {
     convergence: Option<ConvergenceBody>,
     tombstones: Option<TombstonesBody>,
     operations: Option<OperationsBody>,
-    change: Option<ChangeBody>,
+    topology_change: Option<ChangeBody>,
     /// Each member's own report, in the same order as `cluster.members`.
     node_reports: Vec<NodeReport>,
 }
@@ -127,7 +127,7 @@ async fn fetch_status(client: &Client, host: &Host) -> Result<(RawStatus, Status
         async { fetch_value("/operations").await.ok() },
         // This endpoint returns 404 if no topology change is in progress.
         async { fetch_value("/cluster/change").await.ok() },
-        join_all(cluster_body.members.iter().map(|m| node_report::query(
+        join_all(cluster_body.members.iter().map(|m| node_report::query_member(
             client,
             host,
             &m.http_address
@@ -141,7 +141,7 @@ async fn fetch_status(client: &Client, host: &Host) -> Result<(RawStatus, Status
         convergence: try_parse(convergence.as_ref()),
         tombstones: try_parse(tombstones.as_ref()),
         operations: try_parse(operations.as_ref()),
-        change: try_parse(change.as_ref()),
+        topology_change: try_parse(change.as_ref()),
         cluster: cluster_body,
         node_reports,
     };
@@ -193,16 +193,16 @@ fn member_notes(report: &StatusReport, is_wide: bool) -> Vec<String> {
     let mut not_queried = Vec::new();
 
     for (member, node) in report.members_with_reports() {
-        let failed_checks = format!("{}: {}", member.id, node.waits_for.join("; "));
+        let failed_checks = format!("{}: {}", member.id, node.failing_checks.join("; "));
         match node.ready {
             Some(false) => not_ready.push(failed_checks),
-            Some(true) if !node.waits_for.is_empty() => warnings.push(failed_checks),
+            Some(true) if !node.failing_checks.is_empty() => warnings.push(failed_checks),
             _ => {}
         }
 
         // Members behind a proxy are never queried. Mention this only with `-o wide`, because the
         // default columns can be filled in without querying the members.
-        if let Some(reason) = &node.not_asked
+        if let Some(reason) = &node.query_error
             && (is_wide || reason != BEHIND_PROXY_REASON)
         {
             not_queried.push(format!("{}: {reason}", member.id));
@@ -254,7 +254,7 @@ fn tombstones_line(report: &StatusReport) -> String {
 /// Returns a line for the current topology change, and for each operation running on the node.
 fn progress_lines(report: &StatusReport) -> Vec<String> {
     let mut lines = Vec::new();
-    lines.extend(report.change.as_ref().map(topology::summary));
+    lines.extend(report.topology_change.as_ref().map(topology::summary));
 
     for operation in report.operations.iter().flat_map(|body| &body.operations) {
         if operation.state == OperationStatus::Running {
@@ -356,7 +356,7 @@ fn member_failure(member: &MemberBody, node: &NodeReport, cluster: &ClusterBody)
         return Some(format!("{id} is down"));
     }
     if node.ready == Some(false) {
-        return Some(format!("{id} is not ready: {}", node.waits_for.join(", ")));
+        return Some(format!("{id} is not ready: {}", node.failing_checks.join(", ")));
     }
     if !member.reachable {
         return Some(format!("{id} is unreachable from {}", cluster.node));

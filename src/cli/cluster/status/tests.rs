@@ -11,7 +11,7 @@ fn report(cluster: Value, node_reports: Vec<NodeReport>) -> StatusReport {
         convergence: None,
         tombstones: None,
         operations: None,
-        change: None,
+        topology_change: None,
         node_reports,
     }
 }
@@ -39,7 +39,7 @@ fn failures_name_each_unhealthy_member() {
 
     let serving = Some("serving");
     let silent =
-        || NodeReport { not_asked: Some("cannot connect".into()), ..NodeReport::default() };
+        || NodeReport { query_error: Some("cannot connect".into()), ..NodeReport::default() };
     let ready = || NodeReport { ready: Some(true), ..NodeReport::default() };
     let members = json!({"node": "n1", "members": [
         member("n1", "alive", true, serving), member("n2", "down", false, serving),
@@ -49,7 +49,7 @@ fn failures_name_each_unhealthy_member() {
     let waits_for = vec!["storage: full".into()];
     let not_ready = NodeReport {
         ready: Some(false),
-        waits_for,
+        failing_checks: waits_for,
         damaged_rows: Some(2.0),
         ..NodeReport::default()
     };
@@ -106,7 +106,7 @@ fn copies_tombstones_and_operations_take_one_line_each() {
     assert_eq!(tombstones_line(&report), "tombstones: 3, waiting for n2 (unreachable)");
     assert_eq!(progress_lines(&report), ["repair in progress: 3 of 16 done"]);
 
-    report.change = try_parse(Some(
+    report.topology_change = try_parse(Some(
         &json!({"text": "n4 joins", "since": 2, "slots": 128, "done": 60, "total": 128}),
     ));
     let change = "n4 joins: in progress since epoch 2, moving 128 slots, 60 of 128 transferred";

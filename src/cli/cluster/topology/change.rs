@@ -90,7 +90,8 @@ pub(super) async fn wait_until_finished(
         show_progress(&progress_line(&from_json(&change)?));
         match nodes.fetch_change_from_any().await {
             Ok((Some(current), cluster)) if from_json::<ChangeBody>(&current)?.since == since => {
-                inferred = inferred.or(RequestedChange::infer(&from_json(&current)?, &cluster));
+                inferred = inferred
+                    .or(RequestedChange::infer_from_change(&from_json(&current)?, &cluster));
                 change = current;
                 failed_polls = 0;
             }

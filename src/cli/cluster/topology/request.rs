@@ -81,7 +81,7 @@ impl RequestedChange {
 
     /// Reconstructs the request behind a topology change that another client started, using the
     /// change's description and the current cluster state.
-    pub(super) fn infer(change: &ChangeBody, cluster: &ClusterBody) -> Option<Self> {
+    pub(super) fn infer_from_change(change: &ChangeBody, cluster: &ClusterBody) -> Option<Self> {
         let node = || match &change.member {
             Some(name) => name.to_string().parse::<NodeArg>().ok(),
             // Nodes up to release 0.3.0 omit `member`, but `text` starts with the member's name.
@@ -164,7 +164,7 @@ mod tests {
             json!({"change": "leave", "text": "n2 leaves"}),
         ] {
             let change = serde_json::from_value(document).unwrap();
-            let found = RequestedChange::infer(&change, &ClusterBody::default());
+            let found = RequestedChange::infer_from_change(&change, &ClusterBody::default());
             assert_eq!(found, Some(RequestedChange::Leave { node: NodeArg(2) }));
         }
     }

@@ -184,7 +184,7 @@ impl LessonRunner {
 
         // Check that n1 to n3 are still members first, because `a3 ring` needs n1 to respond.
         let nodes: Vec<DevNodeRow> = self.poll("a3 dev ls", Duration::ZERO, |_| true).await?;
-        if let Some(row) = nodes.iter().find(|row| row.left && row.node <= NODE_COUNT) {
+        if let Some(row) = nodes.iter().find(|row| row.has_left && row.node <= NODE_COUNT) {
             return Err(unsuitable_cluster(&setup::missing_node_advice(row.node)));
         }
 

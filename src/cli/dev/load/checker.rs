@@ -14,7 +14,7 @@ use std::ops::Range;
 use a3_types::Version;
 
 use crate::cli::dev_control::load_report::{
-    CounterOperation, CounterOperationKind, CounterReport, IncrementStrategy, PerSecond,
+    CounterOperation, CounterOperationKind, CounterReport, IncrementStrategy, OutcomesPerSecond,
 };
 
 #[derive(Clone, Copy, Debug)]
@@ -88,9 +88,14 @@ pub(super) struct CounterChecker {
 }
 
 impl CounterChecker {
-    pub(super) fn new(way: IncrementStrategy, key: String) -> Self {
+    pub(super) fn new(strategy: IncrementStrategy, key: String) -> Self {
         Self {
-            totals: CounterReport { way, keys: vec![key.clone()], key, ..CounterReport::default() },
+            totals: CounterReport {
+                strategy,
+                keys: vec![key.clone()],
+                key,
+                ..CounterReport::default()
+            },
             rejections_by_node: BTreeMap::new(),
             increments: Vec::new(),
             newest_observed: None,
@@ -132,9 +137,9 @@ impl CounterChecker {
         if let Some((newer, missed)) = attempt.last_acked_at_start
             && version < Some(newer)
         {
-            self.totals.old += 1;
+            self.totals.stale_reads += 1;
             self.second_counts_at(now_ms).stale_reads += 1;
-            self.totals.last_old = vec![
+            self.totals.last_stale_read = vec![
                 self.increments[missed].write_operation(),
                 self.increments[id].read_operation(),
             ];
@@ -158,7 +163,7 @@ impl CounterChecker {
                 increment.acked_version = Some(version);
                 self.newest_observed = self.newest_observed.max(Some((version, Some(id))));
                 self.newest_acknowledged = self.newest_acknowledged.max(Some((version, id)));
-                self.totals.acknowledged += 1;
+                self.totals.acknowledged_increments += 1;
                 self.second_counts_at(now_ms).completed_requests += 1;
                 return;
             }
@@ -169,7 +174,7 @@ impl CounterChecker {
             }
             IncrementOutcome::NotApplied(reason) => (reason, "nothing was written"),
             IncrementOutcome::Unknown(reason) => {
-                self.totals.unknown += 1;
+                self.totals.unknown_outcomes += 1;
                 (reason, "the outcome is unknown")
             }
         };
@@ -190,7 +195,8 @@ impl CounterChecker {
         now_ms: u64,
     ) {
         if let IncrementOutcome::NotApplied(reason) | IncrementOutcome::Unknown(reason) = &outcome {
-            self.totals.unknown += u64::from(matches!(outcome, IncrementOutcome::Unknown(_)));
+            self.totals.unknown_outcomes +=
+                u64::from(matches!(outcome, IncrementOutcome::Unknown(_)));
             let text = format!("n{} cannot add: {reason}", attempt.node);
             let write = attempt.failed_operation(CounterOperationKind::Write, text, now_ms);
             self.record_refusal(write);
@@ -198,15 +204,15 @@ impl CounterChecker {
         }
 
         self.returned_values.extend(sum);
-        self.totals.acknowledged += 1;
+        self.totals.acknowledged_increments += 1;
         self.second_counts_at(now_ms).completed_requests += 1;
     }
 
     fn record_refusal(&mut self, operation: CounterOperation) {
-        self.totals.refused += 1;
+        self.totals.failed_requests += 1;
         *self.rejections_by_node.entry(operation.node).or_default() += 1;
         self.second_counts_at(operation.end_ms).rejected_requests += 1;
-        self.totals.last_refused = vec![operation];
+        self.totals.last_failure = vec![operation];
     }
 
     fn second_counts_at(&mut self, now_ms: u64) -> &mut PerSecondCounts {
@@ -226,8 +232,8 @@ impl CounterChecker {
         path.reverse();
 
         let surviving = path.iter().filter(|id| self.increments[**id].acked_version.is_some());
-        let lost =
-            self.totals.acknowledged - (surviving.count() + self.returned_values.len()) as u64;
+        let lost_increments = self.totals.acknowledged_increments
+            - (surviving.count() + self.returned_values.len()) as u64;
 
         let series = |field: fn(&PerSecondCounts) -> u32| -> Vec<u32> {
             let totals = seconds.clone().map(|second| self.counts_by_second.get(second as usize));
@@ -235,17 +241,21 @@ impl CounterChecker {
         };
         CounterReport {
             counter: self.returned_values.last().copied().unwrap_or(path.len() as u64),
-            lost,
-            last_lost: if lost == 0 { Vec::new() } else { self.last_lost_update(&path) },
-            refused_at: self
+            lost_increments,
+            last_lost_update: if lost_increments == 0 {
+                Vec::new()
+            } else {
+                self.last_lost_update(&path)
+            },
+            failures_by_node: self
                 .rejections_by_node
                 .iter()
                 .map(|(node, count)| (*node, *count))
                 .collect(),
-            per_second: PerSecond {
-                answered: series(|totals| totals.completed_requests),
-                refused: series(|totals| totals.rejected_requests),
-                old: series(|totals| totals.stale_reads),
+            per_second: OutcomesPerSecond {
+                completed_increments: series(|totals| totals.completed_requests),
+                failed_requests: series(|totals| totals.rejected_requests),
+                stale_reads: series(|totals| totals.stale_reads),
             },
             ..self.totals.clone()
         }
@@ -327,7 +337,10 @@ mod tests {
         }
 
         let report = judge.report(0..1);
-        assert_eq!((report.counter, report.acknowledged, report.lost), (3, 3, 1));
+        assert_eq!(
+            (report.counter, report.acknowledged_increments, report.lost_increments),
+            (3, 3, 1)
+        );
     }
 
     /// A judge with a clock that advances 100 ms with each event.
@@ -382,7 +395,12 @@ mod tests {
         /// Returns `[counter, acknowledged increments, lost increments, stale reads]`.
         fn totals(&self) -> [u64; 4] {
             let report = self.judge.report(0..0);
-            [report.counter, report.acknowledged, report.lost, report.old]
+            [
+                report.counter,
+                report.acknowledged_increments,
+                report.lost_increments,
+                report.stale_reads,
+            ]
         }
     }
 
@@ -400,7 +418,7 @@ mod tests {
 
         assert_eq!(history.totals(), [2, 2, 0, 0]);
         assert_eq!(second.1, "2 (addition 1)");
-        assert!(history.judge.report(0..0).last_lost.is_empty());
+        assert!(history.judge.report(0..0).last_lost_update.is_empty());
     }
 
     #[test]
@@ -415,7 +433,7 @@ mod tests {
 
         assert_eq!(history.totals(), [1, 2, 1, 0]);
         assert_eq!(
-            texts(&history.judge.report(0..0).last_lost),
+            texts(&history.judge.report(0..0).last_lost_update),
             ["n1 reads 0", "n2 reads 0", "n1 writes 1, which is lost", "n2 writes 1"]
         );
     }
@@ -431,7 +449,10 @@ mod tests {
 
         history.read(3, None);
         assert_eq!(history.totals(), [1, 1, 0, 1]);
-        assert_eq!(texts(&history.judge.report(0..0).last_old), ["n1 writes 1", "n3 reads 0"]);
+        assert_eq!(
+            texts(&history.judge.report(0..0).last_stale_read),
+            ["n1 writes 1", "n3 reads 0"]
+        );
     }
 
     #[test]
@@ -443,7 +464,7 @@ mod tests {
         history.acknowledge(&next, 2);
 
         assert_eq!(history.totals(), [1, 1, 0, 0]);
-        assert_eq!(history.judge.report(0..0).unknown, 1);
+        assert_eq!(history.judge.report(0..0).unknown_outcomes, 1);
     }
 
     #[test]
@@ -483,7 +504,7 @@ mod tests {
         }
 
         assert_eq!(history.totals(), [0, 1, 1, 0]);
-        assert_eq!(history.judge.report(0..0).last_lost.len(), 2);
+        assert_eq!(history.judge.report(0..0).last_lost_update.len(), 2);
     }
 
     #[test]
@@ -500,12 +521,12 @@ mod tests {
         history.end(&refused, IncrementOutcome::NotApplied("too few replicas".into()));
 
         let report = history.judge.report(0..3);
-        assert_eq!((report.refused, report.conflicts, report.unknown), (2, 1, 0));
-        assert_eq!(report.refused_at, [(3, 2)]);
-        assert_eq!(report.per_second.answered, [1, 0, 0]);
-        assert_eq!(report.per_second.refused, [0, 2, 0]);
+        assert_eq!((report.failed_requests, report.conflicts, report.unknown_outcomes), (2, 1, 0));
+        assert_eq!(report.failures_by_node, [(3, 2)]);
+        assert_eq!(report.per_second.completed_increments, [1, 0, 0]);
+        assert_eq!(report.per_second.failed_requests, [0, 2, 0]);
         assert_eq!(
-            texts(&report.last_refused),
+            texts(&report.last_failure),
             ["n3 cannot write 1: too few replicas; nothing was written"]
         );
     }

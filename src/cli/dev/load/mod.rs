@@ -76,12 +76,12 @@ impl CounterWorkload {
         let Some(strategies) = self.strategy_counters.get() else { return };
 
         for row in nodes {
-            if row.left {
+            if row.has_left {
                 self.clients.remove(&row.node);
             } else if !self.clients.contains_key(&row.node) && self.clients.len() < NODES_MAX {
                 let stop = CancellationToken::new();
                 for strategy in strategies.iter().cloned() {
-                    let host = Host::from_address(row.http.clone());
+                    let host = Host::from_address(row.http_address.clone());
                     spawn.spawn(Box::pin(strategy.run_client(row.node, host, stop.clone())));
                 }
                 self.clients.insert(row.node, stop.drop_guard());
@@ -116,10 +116,10 @@ impl CounterWorkload {
             running: self.final_duration.is_none(),
             seconds,
             first_second,
-            marks: self.marks.iter().cloned().collect(),
+            fault_marks: self.marks.iter().cloned().collect(),
             interval_ms: pace.interval.as_millis() as u64,
             timeout_ms: pace.timeout.as_millis() as u64,
-            ways: strategies
+            strategies: strategies
                 .iter()
                 .map(|strategy| strategy.report(first_second..seconds))
                 .collect(),

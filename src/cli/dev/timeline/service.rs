@@ -83,7 +83,7 @@ pub(in crate::cli::dev) fn active_faults(state: &DevState) -> Vec<ActiveFault> {
     let mut faults: Vec<_> = state.faults.names().into_iter().map(injected_fault).collect();
 
     for row in &state.nodes {
-        let is_down = row.pid.is_none() && !row.left;
+        let is_down = row.pid.is_none() && !row.has_left;
         if is_down || row.state == PAUSED {
             let node = NodeNum(row.node);
             let status = if is_down { "down" } else { "paused" };
@@ -125,7 +125,7 @@ pub(in crate::cli::dev) fn send(
 
     let (method, path, headers) =
         to_http(request).map_err(|error| CliError::Usage(error.to_string()))?;
-    let host = Host::from_address(row.http.clone());
+    let host = Host::from_address(row.http_address.clone());
     let body = match &request.value {
         Some(value) if method == Method::PUT => value.clone(),
         _ => String::new(),

@@ -91,9 +91,9 @@ impl ChangeBody {
             slots: view.slots,
             done: view.members.iter().map(|m| m.done).sum(),
             total: view.members.iter().map(|m| m.slots).sum(),
-            per_second: estimate.as_ref().map(|estimate| estimate.per_second),
+            per_second: estimate.as_ref().map(|estimate| estimate.slots_per_second),
             eta_ms: estimate
-                .and_then(|estimate| estimate.remaining)
+                .and_then(|estimate| estimate.remaining_time)
                 .map(|remaining| remaining.as_millis() as u64),
             not_heard: view
                 .members

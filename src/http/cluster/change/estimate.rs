@@ -13,9 +13,9 @@ use tokio::time::Instant;
 /// The transfer rate in slots per second, and the remaining time.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct ProgressEstimate {
-    pub(super) per_second: f64,
+    pub(super) slots_per_second: f64,
     /// `None` if a member did not report its progress, or if no slots are left to transfer.
-    pub(super) remaining: Option<Duration>,
+    pub(super) remaining_time: Option<Duration>,
 }
 
 /// How far a change had progressed when we first looked at it.
@@ -36,8 +36,11 @@ impl ProgressEstimator {
     pub(super) fn estimate(&self, view: &ChangeView, now: Instant) -> Option<ProgressEstimate> {
         let done: u64 = view.members.iter().map(|member| member.done).sum();
         let total: u64 = view.members.iter().map(|member| member.slots).sum();
-        let baseline =
-            self.baseline(ProgressSample { epoch: view.since, taken_at: now, slots_done: done });
+        let baseline = self.baseline_sample(ProgressSample {
+            epoch: view.since,
+            taken_at: now,
+            slots_done: done,
+        });
 
         let newly_done = done - baseline.slots_done;
         let seconds = now.duration_since(baseline.taken_at).as_secs_f64();
@@ -45,19 +48,19 @@ impl ProgressEstimator {
             return None;
         }
 
-        let per_second = newly_done as f64 / seconds;
+        let slots_per_second = newly_done as f64 / seconds;
         let all_replied = view.members.iter().all(|m| m.error.is_none());
         let remaining =
-            Duration::try_from_secs_f64(total.saturating_sub(done) as f64 / per_second).ok();
+            Duration::try_from_secs_f64(total.saturating_sub(done) as f64 / slots_per_second).ok();
         Some(ProgressEstimate {
-            per_second,
-            remaining: remaining.filter(|remaining| all_replied && !remaining.is_zero()),
+            slots_per_second,
+            remaining_time: remaining.filter(|remaining| all_replied && !remaining.is_zero()),
         })
     }
 
     /// Returns the sample that progress is measured against. `current` becomes the new baseline if
     /// a different change has started, or if the number of transferred slots has gone down.
-    fn baseline(&self, current: ProgressSample) -> ProgressSample {
+    fn baseline_sample(&self, current: ProgressSample) -> ProgressSample {
         let mut baseline = self.0.lock();
         match *baseline {
             // `slots_done` can decrease, because it omits members that have stopped responding.
@@ -100,14 +103,17 @@ mod tests {
         assert_eq!(estimate(at(2, 10, None), 5), None, "no progress yet");
 
         let rate = estimate(at(2, 30, None), 10).unwrap();
-        assert_eq!((rate.per_second, rate.remaining), (2.0, Some(Duration::from_secs(35))));
-        assert_eq!(estimate(at(2, 30, Some("it is down")), 10).unwrap().remaining, None);
+        assert_eq!(
+            (rate.slots_per_second, rate.remaining_time),
+            (2.0, Some(Duration::from_secs(35)))
+        );
+        assert_eq!(estimate(at(2, 30, Some("it is down")), 10).unwrap().remaining_time, None);
 
         assert_eq!(estimate(at(3, 40, None), 20), None, "another change");
         assert_eq!(estimate(at(3, 20, None), 30), None, "progress went back: a new first sample");
         assert_eq!(
             estimate(at(3, 100, None), 40).unwrap(),
-            ProgressEstimate { per_second: 8.0, remaining: None },
+            ProgressEstimate { slots_per_second: 8.0, remaining_time: None },
             "nothing is left"
         );
     }

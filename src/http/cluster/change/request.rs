@@ -112,24 +112,33 @@ impl JsonFields {
     ) -> Option<u32> {
         let expected = format!("a whole number from {low} to {high}");
         let range = f64::from(low)..=f64::from(high);
-        self.take(name, default, &expected, |value| {
+        self.take_field(name, default, &expected, |value| {
             value.as_f64().filter(|n| n.fract() == 0.0 && range.contains(n)).map(|n| n as u32)
         })
     }
 
     fn epoch(&mut self) -> Option<Epoch> {
-        self.take("epoch", None, "a topology epoch, 1 or greater", |value| parse_epoch(&value))
-    }
-
-    fn take_instances(&mut self) -> Option<BTreeSet<InstanceId>> {
-        self.take("lost", None, &format!("a list of at most {MEMBERS_MAX} instances"), |value| {
-            let list = value.as_array().filter(|list| list.len() <= MEMBERS_MAX)?;
-            list.iter().map(|instance| instance.as_str()?.parse().ok()).collect()
+        self.take_field("epoch", None, "a topology epoch, 1 or greater", |value| {
+            parse_epoch(&value)
         })
     }
 
+    fn take_instances(&mut self) -> Option<BTreeSet<InstanceId>> {
+        self.take_field(
+            "lost",
+            None,
+            &format!("a list of at most {MEMBERS_MAX} instances"),
+            |value| {
+                let list = value.as_array().filter(|list| list.len() <= MEMBERS_MAX)?;
+                list.iter().map(|instance| instance.as_str()?.parse().ok()).collect()
+            },
+        )
+    }
+
     fn take_node(&mut self) -> Option<NodeNum> {
-        self.take("node", None, "a node name, such as n4", |value| parse_node(value.as_str()?))
+        self.take_field("node", None, "a node name, such as n4", |value| {
+            parse_node(value.as_str()?)
+        })
     }
 
     fn take_weight(&mut self, default: Option<u32>) -> Option<u32> {
@@ -144,7 +153,7 @@ impl JsonFields {
     /// Reads the `zone` field, where `null` means that the member has no zone.
     fn take_zone(&mut self, default: Option<Option<String>>) -> Option<Option<String>> {
         let expected = format!("a name of 1 to {ZONE_BYTES_MAX} bytes, or null for no zone");
-        self.take("zone", default, &expected, |value| match value {
+        self.take_field("zone", default, &expected, |value| match value {
             Value::Null => Some(None),
             Value::String(zone) if (1..=ZONE_BYTES_MAX).contains(&zone.len()) => Some(Some(zone)),
             _ => None,

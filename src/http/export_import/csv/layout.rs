@@ -44,7 +44,7 @@ const EXCERPT_CHARS_MAX: usize = 64;
 pub(in crate::http::export_import) struct CsvLayout {
     pub(super) separator: u8,
     /// Whether each separator is followed by a space that is not part of the cell.
-    pub(super) has_spaces: bool,
+    pub(super) has_space_after_separator: bool,
     /// The column names in order, with `None` for an unnamed column.
     pub(super) columns: Vec<Option<Cow<'static, str>>>,
     /// The columns that form the key, if whole rows are stored as JSON objects. In that mode,
@@ -102,10 +102,17 @@ impl CsvLayout {
                     }
                 })?;
 
-            let has_spaces = cells.len() > 1 && cells[1..].iter().all(|cell| cell.starts_with(' '));
+            let has_space_after_separator =
+                cells.len() > 1 && cells[1..].iter().all(|cell| cell.starts_with(' '));
             let key_columns = key_columns.cloned();
-            let layout =
-                Self { separator, has_spaces, columns, key_columns, header_lines, header_bytes };
+            let layout = Self {
+                separator,
+                has_space_after_separator,
+                columns,
+                key_columns,
+                header_lines,
+                header_bytes,
+            };
             return Ok(Some(layout));
         }
 
@@ -331,10 +338,10 @@ mod tests {
         }
 
         let old_mac = layout("key,value\ra,1\r");
-        assert_eq!((old_mac.header_bytes, old_mac.has_spaces), (10, false));
+        assert_eq!((old_mac.header_bytes, old_mac.has_space_after_separator), (10, false));
         assert_eq!(old_mac.describe("UTF-8"), "CSV, \",\", UTF-8, 2 columns");
-        assert!(layout("key, value, ttl\n").has_spaces);
-        assert!(!layout("key, value,ttl\n").has_spaces);
+        assert!(layout("key, value, ttl\n").has_space_after_separator);
+        assert!(!layout("key, value,ttl\n").has_space_after_separator);
         assert_eq!(layout("key\tvalue\n").describe("UTF-16"), "CSV, tab, UTF-16, 2 columns");
     }
 

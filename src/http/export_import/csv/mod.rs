@@ -38,11 +38,11 @@ pub(super) struct CsvRows {
     input: Bytes,
     line_bytes_max: usize,
     layout: CsvLayout,
-    cells: Vec<u8>,
-    /// The end of each cell in `cells`.
+    cell_bytes: Vec<u8>,
+    /// The end of each cell in `cell_bytes`.
     cell_ends: Vec<usize>,
     /// The state of the current row.
-    row: CsvRow,
+    current_row: CsvRow,
     /// The number of line breaks read so far, including those inside cells.
     line_breaks: u64,
     last_byte: Option<u8>,
@@ -55,7 +55,7 @@ pub(super) struct CsvRows {
 #[derive(Clone, Copy, Debug, Default)]
 struct CsvRow {
     bytes: usize,
-    cells: usize,
+    cell_count: usize,
     line_breaks: u64,
     too_long: bool,
     too_many_cells: bool,
@@ -69,26 +69,26 @@ impl CsvRows {
     pub(super) fn new(layout: CsvLayout, start: Bytes, line_bytes_max: usize) -> Self {
         let records = start.slice(layout.header_bytes..);
         let mut reader = ReaderBuilder::new().delimiter(layout.separator).build();
-        let mut cells = vec![0; INITIAL_ROW_BYTES.min(line_bytes_max)];
+        let mut cell_bytes = vec![0; INITIAL_ROW_BYTES.min(line_bytes_max)];
         let mut cell_ends = vec![0; CELLS_MAX];
 
         // `csv_core` strips a byte order mark from the start of its first input. We start parsing
         // after the header, where those bytes would be part of a cell, so feed the reader a blank
         // line first.
-        reader.read_record(b"\n", &mut cells, &mut cell_ends);
+        reader.read_record(b"\n", &mut cell_bytes, &mut cell_ends);
 
         let mut rows = Self {
             reader,
             input: Bytes::new(),
             line_bytes_max,
-            cells,
+            cell_bytes,
             cell_ends,
-            row: CsvRow::default(),
+            current_row: CsvRow::default(),
             line_breaks: layout.header_lines,
             last_byte: None,
             quote_state: QuoteState::default(),
             space_filter: layout
-                .has_spaces
+                .has_space_after_separator
                 .then(|| SpaceFilter::new(layout.separator, line_bytes_max)),
             layout,
             is_finished: false,
@@ -106,11 +106,11 @@ impl CsvRows {
     }
 
     pub(super) fn buffered_bytes(&self) -> usize {
-        self.cells.len()
+        self.cell_bytes.len()
     }
 
     /// Returns the next nonblank row. At the end of the body, any leftover input counts as a row.
-    pub(super) fn next(&mut self, at_eof: bool) -> Option<NumberedLine> {
+    pub(super) fn next_row(&mut self, at_eof: bool) -> Option<NumberedLine> {
         if at_eof
             && self.input.is_empty()
             && let Some(space_filter) = &mut self.space_filter
@@ -126,15 +126,16 @@ impl CsvRows {
         }
     }
 
-    /// Reads the next row into `cells` and `cell_ends`, and returns the line on which it starts.
+    /// Reads the next row into `cell_bytes` and `cell_ends`, and returns the line on which it
+    /// starts.
     fn read_row(&mut self, at_eof: bool) -> Option<(u64, CsvRow)> {
         while !self.is_finished && (at_eof || !self.input.is_empty()) {
             // `csv_core` interprets empty input as the end of the file.
             let is_final_read = self.input.is_empty();
             let (result, bytes_read, bytes_written, cells) = self.reader.read_record(
                 &self.input,
-                &mut self.cells[self.row.bytes..],
-                &mut self.cell_ends[self.row.cells..],
+                &mut self.cell_bytes[self.current_row.bytes..],
+                &mut self.cell_ends[self.current_row.cell_count..],
             );
             let ends_line = matches!(self.input[..bytes_read].last(), Some(b'\r' | b'\n'));
             self.consume_input(bytes_read);
@@ -143,26 +144,26 @@ impl CsvRows {
             match result {
                 ReadRecordResult::Record => {
                     self.is_finished = is_final_read;
-                    let mut row = std::mem::take(&mut self.row);
+                    let mut row = std::mem::take(&mut self.current_row);
                     row.has_unclosed_quote =
                         is_final_read && self.quote_state == QuoteState::Quoted;
                     let first_line = 1 + self.line_breaks - row.line_breaks - u64::from(ends_line);
                     return Some((first_line, row));
                 }
                 ReadRecordResult::InputEmpty => {}
-                ReadRecordResult::OutputFull if self.cells.len() < self.line_bytes_max => {
-                    let size = (self.cells.len() * 2).min(self.line_bytes_max);
-                    self.cells.resize(size, 0);
+                ReadRecordResult::OutputFull if self.cell_bytes.len() < self.line_bytes_max => {
+                    let size = (self.cell_bytes.len() * 2).min(self.line_bytes_max);
+                    self.cell_bytes.resize(size, 0);
                 }
                 // The row is too long and will be rejected. Reuse the buffers to skip the rest of
                 // the row.
                 ReadRecordResult::OutputFull => {
-                    self.row.too_long = true;
-                    self.row.bytes = 0;
+                    self.current_row.too_long = true;
+                    self.current_row.bytes = 0;
                 }
                 ReadRecordResult::OutputEndsFull => {
-                    self.row.too_many_cells = true;
-                    self.row.cells = 0;
+                    self.current_row.too_many_cells = true;
+                    self.current_row.cell_count = 0;
                 }
                 ReadRecordResult::End => self.is_finished = true,
             }
@@ -184,19 +185,19 @@ impl CsvRows {
 
     /// Updates the current row's counters after the reader has appended output to the row.
     fn extend_row(&mut self, bytes: usize, cells: usize) {
-        let (old, new) = self.cells.split_at(self.row.bytes);
-        self.row.line_breaks += count_line_breaks(old.last().copied(), &new[..bytes]);
-        self.row.bytes += bytes;
-        self.row.cells += cells;
+        let (old, new) = self.cell_bytes.split_at(self.current_row.bytes);
+        self.current_row.line_breaks += count_line_breaks(old.last().copied(), &new[..bytes]);
+        self.current_row.bytes += bytes;
+        self.current_row.cell_count += cells;
     }
 
     /// Returns a cell's contents. Cells past the end of the row are empty.
     fn cell(&self, row: CsvRow, index: usize) -> &[u8] {
-        if index >= row.cells {
+        if index >= row.cell_count {
             return &[];
         }
         let start = index.checked_sub(1).map_or(0, |previous| self.cell_ends[previous]);
-        &self.cells[start..self.cell_ends[index]]
+        &self.cell_bytes[start..self.cell_ends[index]]
     }
 
     /// Converts a row to its fields. Returns `None` for a blank row.
@@ -213,14 +214,14 @@ impl CsvRows {
             return Err(self.cell_count_error(row));
         }
 
-        let last_used = (0..row.cells).rfind(|index| !self.cell(row, *index).is_empty());
+        let last_used = (0..row.cell_count).rfind(|index| !self.cell(row, *index).is_empty());
         let Some(last_used) = last_used else { return Ok(None) };
-        if row.cells == 1 && self.cell(row, 0).trim_ascii().is_empty() {
+        if row.cell_count == 1 && self.cell(row, 0).trim_ascii().is_empty() {
             return Ok(None);
         }
 
         let columns = &self.layout.columns;
-        let missing = columns.get(row.cells..).unwrap_or_default();
+        let missing = columns.get(row.cell_count..).unwrap_or_default();
         let is_short =
             missing.iter().flatten().any(|column| !OPTIONAL_COLUMNS.contains(&column.as_ref()));
         if last_used >= columns.len() || is_short {
@@ -292,7 +293,7 @@ impl CsvRows {
                     "the last row does not end with a newline; the file may be truncated",
                 ));
             }
-            if row.cells < columns.len() {
+            if row.cell_count < columns.len() {
                 return Err(self.cell_count_error(row));
             }
         }
@@ -303,7 +304,7 @@ impl CsvRows {
         let cells = if row.too_many_cells {
             format!("more than {CELLS_MAX}")
         } else {
-            row.cells.to_string()
+            row.cell_count.to_string()
         };
         let columns = pluralize(self.layout.columns.len(), "column");
         LineError::invalid(format!("the header has {columns}, but the row has {cells}"))

@@ -14,7 +14,7 @@ fn parse_rows(body: &[u8], chunk: usize, line_bytes_max: usize) -> Result<Parsed
 
     let mut parsed = Vec::new();
     let mut take = |rows: &mut CsvRows, at_eof| {
-        while let Some((number, row)) = rows.next(at_eof) {
+        while let Some((number, row)) = rows.next_row(at_eof) {
             parsed.push((
                 number,
                 row.map(|m| [m.key, m.value, m.version]).map_err(|error| error.detail),
@@ -25,7 +25,7 @@ fn parse_rows(body: &[u8], chunk: usize, line_bytes_max: usize) -> Result<Parsed
     for chunk in body.chunks(chunk) {
         rows.push(Bytes::copy_from_slice(chunk));
         take(&mut rows, false);
-        assert!(rows.cells.len() <= line_bytes_max, "at most one row is buffered");
+        assert!(rows.cell_bytes.len() <= line_bytes_max, "at most one row is buffered");
     }
     take(&mut rows, true);
     Ok(parsed)
@@ -34,7 +34,7 @@ fn parse_rows(body: &[u8], chunk: usize, line_bytes_max: usize) -> Result<Parsed
 /// Returns the fields of the first row.
 fn first_row(body: &[u8]) -> Result<LineFields, LineError> {
     let layout = CsvLayout::detect(body, true, None).unwrap().unwrap();
-    CsvRows::new(layout, Bytes::copy_from_slice(body), 1000).next(true).unwrap().1
+    CsvRows::new(layout, Bytes::copy_from_slice(body), 1000).next_row(true).unwrap().1
 }
 
 fn cells(cells: [&str; 3]) -> Result<[Option<String>; 3], String> {

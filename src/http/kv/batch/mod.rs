@@ -34,10 +34,10 @@ use crate::http::request::query::parameters;
 use crate::http::request::sender::TokenHolder;
 use crate::http::request::shares::Requester;
 use crate::http::response::budget::{ResponseMemory, document_bytes, serialize_json};
-use crate::http::server::access::PartlyForbidden;
+use crate::http::server::access::PartlyForbiddenBatch;
 use crate::http::{Api, ApiState};
 use crate::rest::records::BatchBody;
-use operation::{BatchOperationBody, Defaults, ParsedOperation};
+use operation::{BatchOperationBody, OperationDefaults, ParsedOperation};
 
 /// Maximum number of operations in a batch.
 const OPERATIONS_MAX: usize = 1000;
@@ -105,10 +105,10 @@ async fn batch(State(api): Api, request: Request) -> Result<Response, Problem> {
 
     let values = parse_batch(&buffered.bytes)?;
     let deadline = attempt_deadline(&api.node, &parts.headers, permit.deadline)?;
-    let defaults = Defaults {
+    let defaults = OperationDefaults {
         level: params.consistency,
         deadline,
-        bodies: &api.body_budget,
+        body_budget: &api.body_budget,
         ttls: &api.default_ttls,
     };
     let holder = TokenHolder::from_extensions(&parts.extensions);
@@ -132,13 +132,13 @@ async fn batch(State(api): Api, request: Request) -> Result<Response, Problem> {
 
     let estimated_bytes = memory.lock().bytes + items.len() * document_bytes(b"");
     let body = serialize_json(&BatchBody::from_results(&items, &results), estimated_bytes);
-    let body = api.response_budget.force_reserve(&client, body.len()).attach(body.into());
+    let body = api.response_budget.force_reserve(&client, body.len()).attach_to_bytes(body.into());
     Ok(batch_response(&api, &items, body))
 }
 
 fn parse_and_authorize(
     value: Value,
-    defaults: &Defaults<'_>,
+    defaults: &OperationDefaults<'_>,
     holder: Option<&TokenHolder>,
 ) -> Result<ParsedOperation, Problem> {
     let operation = ParsedOperation::parse(value, defaults)?;
@@ -160,9 +160,9 @@ fn batch_response(
 
     let mut problems = items.iter().filter_map(|item| item.as_ref().err());
     if problems.any(|problem| problem.code() == Code::NotAllowed) {
-        response.extensions_mut().insert(PartlyForbidden);
+        response.extensions_mut().insert(PartlyForbiddenBatch);
     }
-    if api.dev.is_some() && !items.iter().flatten().any(|item| item.verb.is_write()) {
+    if api.dev_panel.is_some() && !items.iter().flatten().any(|item| item.verb.is_write()) {
         response.extensions_mut().insert(ReadOnlyBatch);
     }
     response
@@ -172,7 +172,7 @@ fn batch_response(
 fn parse_batch(body: &[u8]) -> Result<Vec<Value>, Problem> {
     let mut fields = JsonFields::from_body(body)?;
     let operations =
-        fields.take("ops", None, "a list of at most 1000 operations", |value| match value {
+        fields.take_field("ops", None, "a list of at most 1000 operations", |value| match value {
             Value::Array(list) if list.len() <= OPERATIONS_MAX => Some(list),
             _ => None,
         });

@@ -26,11 +26,11 @@ use crate::http::request::parameter::{
 
 /// The defaults for operations without their own settings.
 #[derive(Debug)]
-pub(super) struct Defaults<'a> {
+pub(super) struct OperationDefaults<'a> {
     pub(super) level: Option<Level>,
     pub(super) deadline: Instant,
     /// Provides the size limits for values.
-    pub(super) bodies: &'a BodyBudget,
+    pub(super) body_budget: &'a BodyBudget,
     /// The default TTL for each key prefix.
     pub(super) ttls: &'a PrefixRules<Option<Ttl>>,
 }
@@ -61,7 +61,7 @@ impl ParsedOperation {
     ///
     /// # Errors
     /// Fails with a problem that lists everything that is wrong with the operation.
-    pub(super) fn parse(value: Value, defaults: &Defaults<'_>) -> Result<Self, Problem> {
+    pub(super) fn parse(value: Value, defaults: &OperationDefaults<'_>) -> Result<Self, Problem> {
         let Value::Object(fields) = value else {
             return Err(Problem::new(Code::BadBody, "the operation is not a JSON object"));
         };
@@ -82,7 +82,10 @@ impl ParsedOperation {
     }
 }
 
-fn get(mut fields: JsonFields, defaults: &Defaults<'_>) -> Result<ParsedOperation, Problem> {
+fn get(
+    mut fields: JsonFields,
+    defaults: &OperationDefaults<'_>,
+) -> Result<ParsedOperation, Problem> {
     let key = fields.take_key();
     let level = fields.take_parameter("consistency", &LEVEL).or(defaults.level).unwrap_or_default();
     let headers = fields.take_condition_headers();
@@ -98,7 +101,10 @@ fn get(mut fields: JsonFields, defaults: &Defaults<'_>) -> Result<ParsedOperatio
     })
 }
 
-fn parse_put(mut fields: JsonFields, defaults: &Defaults<'_>) -> Result<ParsedOperation, Problem> {
+fn parse_put(
+    mut fields: JsonFields,
+    defaults: &OperationDefaults<'_>,
+) -> Result<ParsedOperation, Problem> {
     let key = fields.take_key();
     let bytes = fields.take_bytes("value", "value_base64").unwrap_or_default();
     let content_type = fields.take_parameter("content_type", &VALUE_TYPE).flatten();
@@ -106,14 +112,14 @@ fn parse_put(mut fields: JsonFields, defaults: &Defaults<'_>) -> Result<ParsedOp
     let reads_value = ttl == Some(PutTtl::Keep);
 
     parse_write(fields, key, &Method::PUT, reads_value, defaults, |key| {
-        defaults.bodies.check_value(key, &bytes)?;
+        defaults.body_budget.check_value(key, &bytes)?;
         Ok(put_edit(bytes, content_type, ttl))
     })
 }
 
 fn parse_delete(
     mut fields: JsonFields,
-    defaults: &Defaults<'_>,
+    defaults: &OperationDefaults<'_>,
 ) -> Result<ParsedOperation, Problem> {
     let key = fields.take_key();
     let edit = Edit::Write(NewContent::Tombstone);
@@ -122,7 +128,7 @@ fn parse_delete(
 
 fn parse_touch(
     mut fields: JsonFields,
-    defaults: &Defaults<'_>,
+    defaults: &OperationDefaults<'_>,
 ) -> Result<ParsedOperation, Problem> {
     let key = fields.take_key();
     let ttl = fields.take_parameter("ttl", &NEW_TTL);
@@ -134,7 +140,10 @@ fn parse_touch(
     parse_write(fields, key, &Method::PATCH, true, defaults, |_| Ok((edit, true)))
 }
 
-fn parse_add(mut fields: JsonFields, defaults: &Defaults<'_>) -> Result<ParsedOperation, Problem> {
+fn parse_add(
+    mut fields: JsonFields,
+    defaults: &OperationDefaults<'_>,
+) -> Result<ParsedOperation, Problem> {
     let key = fields.take_key();
     let [amount, min, max] = ["add", "min", "max"].map(|name| fields.take_integer(name));
     let addition = parse_addition(amount.or(Some(1)), min, max).unwrap_or_else(|(name, reason)| {
@@ -147,17 +156,17 @@ fn parse_add(mut fields: JsonFields, defaults: &Defaults<'_>) -> Result<ParsedOp
 
 fn parse_merge_patch(
     mut fields: JsonFields,
-    defaults: &Defaults<'_>,
+    defaults: &OperationDefaults<'_>,
 ) -> Result<ParsedOperation, Problem> {
     let key = fields.take_key();
     let patch = fields.take_bytes("value", "value_base64").unwrap_or_default();
-    parse_update(fields, key, defaults, |key| parse_merge(patch, key, defaults.bodies))
+    parse_update(fields, key, defaults, |key| parse_merge(patch, key, defaults.body_budget))
 }
 
 fn parse_update(
     mut fields: JsonFields,
     key: Option<Result<Key, Problem>>,
-    defaults: &Defaults<'_>,
+    defaults: &OperationDefaults<'_>,
     update: impl FnOnce(&Key) -> Result<Update, Problem>,
 ) -> Result<ParsedOperation, Problem> {
     let ttl = fields.take_parameter("ttl", &NEW_TTL);
@@ -174,7 +183,7 @@ fn parse_write(
     key: Option<Result<Key, Problem>>,
     method: &Method,
     reads_value: bool,
-    defaults: &Defaults<'_>,
+    defaults: &OperationDefaults<'_>,
     edit: impl FnOnce(&Key) -> Result<(Edit, bool), Problem>,
 ) -> Result<ParsedOperation, Problem> {
     let headers = fields.take_write_condition_headers();
@@ -220,7 +229,7 @@ impl JsonFields {
     fn take_integer(&mut self, name: &'static str) -> Option<i64> {
         let read =
             |value: Value| if value.is_null() { Some(None) } else { value.as_i64().map(Some) };
-        self.take(name, Some(None), "a signed 64-bit integer", read).flatten()
+        self.take_field(name, Some(None), "a signed 64-bit integer", read).flatten()
     }
 
     fn take_key(&mut self) -> Option<Result<Key, Problem>> {
@@ -360,10 +369,10 @@ mod tests {
         let bodies = BodyBudget::new(&Options { value_bytes_max: 4, ..Options::default() });
         ParsedOperation::parse(
             value,
-            &Defaults {
+            &OperationDefaults {
                 level,
                 deadline: Instant::now(),
-                bodies: &bodies,
+                body_budget: &bodies,
                 ttls: &PrefixRules::default(),
             },
         )

@@ -107,13 +107,13 @@ impl<'a> ResultBody<'a> {
         };
 
         match conditions.evaluate(record) {
-            ReadDecision::Failed => {
+            ReadDecision::PreconditionFailed => {
                 Self::from_problem(condition_failed(Some(&record.version)), Some(record.version))
             }
             ReadDecision::NotModified => {
                 Self::from_status(StatusCode::NOT_MODIFIED, Some(record.version))
             }
-            ReadDecision::Send => Self {
+            ReadDecision::SendValue => Self {
                 record: RecordBody::from_record(&item.key, record, found),
                 ..Self::from_status(StatusCode::OK, None)
             },

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use crate::http::request::shares::{Requester, Share, SharedLimit};
-use crate::http::server::guard::Traffic;
+use crate::http::server::guard::ConnectionActivity;
 
 /// How long a connection must be idle before it can be evicted. One that was used more recently may
 /// be about to send another request.
@@ -22,22 +22,22 @@ const IDLE_TIME_MIN: Duration = Duration::from_secs(1);
 pub(super) struct Admission {
     limit: Arc<SharedLimit>,
     open_connections: Mutex<OpenConnections>,
-    gauge: Gauge,
+    connections_gauge: Gauge,
 }
 
 #[derive(Default)]
 struct OpenConnections {
     /// The connections that have not been evicted, oldest first.
-    by_number: BTreeMap<u64, (Arc<Traffic>, CancellationToken)>,
+    by_number: BTreeMap<u64, (Arc<ConnectionActivity>, CancellationToken)>,
     next_number: u64,
 }
 
 impl Admission {
-    pub(super) fn new(connections_max: usize, gauge: Gauge) -> Arc<Self> {
+    pub(super) fn new(connections_max: usize, connections_gauge: Gauge) -> Arc<Self> {
         Arc::new(Self {
             limit: SharedLimit::new(connections_max),
             open_connections: Mutex::default(),
-            gauge,
+            connections_gauge,
         })
     }
 
@@ -58,17 +58,17 @@ impl Admission {
             None => return None,
         };
 
-        let number = open.next_number;
-        let traffic = Arc::<Traffic>::default();
+        let connection_number = open.next_number;
+        let traffic = Arc::<ConnectionActivity>::default();
         open.next_number += 1;
-        open.by_number.insert(number, (Arc::clone(&traffic), close.clone()));
-        self.gauge.increment(1.0);
+        open.by_number.insert(connection_number, (Arc::clone(&traffic), close.clone()));
+        self.connections_gauge.increment(1.0);
 
         Some(ConnectionPermit {
             traffic,
-            close,
+            close_signal: close,
             admission: Arc::clone(self),
-            number,
+            connection_number,
             _share: share,
         })
     }
@@ -93,17 +93,17 @@ impl OpenConnections {
 
 /// A guard that counts one connection toward the connection limit.
 pub(super) struct ConnectionPermit {
-    pub(super) traffic: Arc<Traffic>,
+    pub(super) traffic: Arc<ConnectionActivity>,
     /// Canceled to tell the connection to close, for example when it is evicted.
-    pub(super) close: CancellationToken,
+    pub(super) close_signal: CancellationToken,
     admission: Arc<Admission>,
-    number: u64,
+    connection_number: u64,
     _share: Share,
 }
 
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        self.admission.open_connections.lock().by_number.remove(&self.number);
-        self.admission.gauge.decrement(1.0);
+        self.admission.open_connections.lock().by_number.remove(&self.connection_number);
+        self.admission.connections_gauge.decrement(1.0);
     }
 }

@@ -38,7 +38,7 @@ pub(super) struct StreamRules {
     pub(super) tasks: ConnectionTasks,
     pub(super) write_timeout: Duration,
     /// Counts the streams that exceeded the write timeout.
-    pub(super) timed_out: Counter,
+    pub(super) timeout_counter: Counter,
 }
 
 /// What must be remembered about an HTTP/2 request until its response is ready.
@@ -49,7 +49,7 @@ pub(super) struct GuardedRequest {
 }
 
 impl StreamRules {
-    pub(super) fn guard(&self, request: &mut Request<Body>) -> GuardedRequest {
+    pub(super) fn guard_request(&self, request: &mut Request<Body>) -> GuardedRequest {
         let (sender, unread_body) = oneshot::channel();
         let body = std::mem::take(request.body_mut());
         *request.body_mut() = Body::new(ReclaimableBody { body, return_to: Some(sender) });
@@ -99,7 +99,7 @@ impl StreamRules {
 
     async fn send(&self, piece: ResponsePiece, pieces: &mpsc::Sender<ResponsePiece>) -> Option<()> {
         let Ok(result) = timeout(self.write_timeout, pieces.send(piece)).await else {
-            self.timed_out.increment(1);
+            self.timeout_counter.increment(1);
             return None;
         };
         result.ok()
@@ -110,7 +110,7 @@ impl GuardedRequest {
     pub(super) fn finish(mut self, response: Response<Body>) -> Response<Body> {
         if let Ok(unread_body) = self.unread_body.try_recv() {
             self.rules.tasks.execute(async {
-                timeout(LINGER_TIMEOUT, discard(unread_body)).await.unwrap_or(())
+                timeout(LINGER_TIMEOUT, discard_body(unread_body)).await.unwrap_or(())
             });
         }
 
@@ -122,7 +122,7 @@ impl GuardedRequest {
     }
 }
 
-async fn discard(body: Body) {
+async fn discard_body(body: Body) {
     let mut chunks = body.into_data_stream();
     let mut bytes = 0;
     while let Some(Ok(chunk)) = chunks.next().await {

@@ -39,8 +39,8 @@ use tokio_util::either::Either;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::guard::{ActiveRequest, ConnectionDeadlines, GuardedStream, Traffic};
-use super::middleware::{ConflictingLengths, HadToken, MissingTls, is_health_check};
+use super::guard::{ActiveRequest, ConnectionActivity, ConnectionDeadlines, GuardedStream};
+use super::middleware::{AuthenticatedResponse, ConflictingLengths, MissingTls, is_health_check};
 use crate::http::options::{HEADERS_BYTES_MAX, Options, URI_BYTES_MAX};
 use crate::http::request::sender::ConnectionAddresses;
 use crate::security::{RestTls, TlsStream, begins_with_tls};
@@ -119,7 +119,7 @@ pub async fn serve(
     shutdown: impl Future<Output = ()>,
 ) {
     let server = Arc::new(Server::new(handler, options));
-    let _guard = server.tasks.abort.clone().drop_guard();
+    let _guard = server.tasks.abort_signal.clone().drop_guard();
     server.accept(&listener, shutdown).await;
 
     server.is_shutting_down.store(true, Ordering::Relaxed);
@@ -131,12 +131,12 @@ pub async fn serve(
 
 struct Server<H> {
     handler: H,
-    http: Builder<ConnectionTasks>,
+    connection_builder: Builder<ConnectionTasks>,
     tasks: ConnectionTasks,
     /// Set during shutdown, when each connection is closed after its next response.
     is_shutting_down: Arc<AtomicBool>,
     /// Tells every connection to close once it has finished its current requests.
-    draining: CancellationToken,
+    drain_signal: CancellationToken,
     admission: Arc<Admission>,
     deadlines: ConnectionDeadlines,
     stream_rules: StreamRules,
@@ -159,16 +159,16 @@ impl<H: Handler> Server<H> {
         let stream_rules = StreamRules {
             tasks: tasks.clone(),
             write_timeout: options.write_timeout,
-            timed_out: aborted_connections.clone(),
+            timeout_counter: aborted_connections.clone(),
         };
 
         Self {
             handler,
             stream_rules,
-            http: connection_builder(tasks.clone(), options),
+            connection_builder: connection_builder(tasks.clone(), options),
             tasks,
             is_shutting_down: Arc::default(),
-            draining: CancellationToken::new(),
+            drain_signal: CancellationToken::new(),
             admission: Admission::new(
                 options.connections_max,
                 metrics::gauge(HTTP_CONNECTIONS, &[]),
@@ -203,7 +203,7 @@ impl<H: Handler> Server<H> {
     }
 
     fn spawn_connection(self: &Arc<Self>, stream: TcpStream, peer: SocketAddr) {
-        let Some(permit) = self.admission.admit(peer.ip(), self.draining.child_token()) else {
+        let Some(permit) = self.admission.admit(peer.ip(), self.drain_signal.child_token()) else {
             self.aborted_connections.increment(1);
             // A plaintext reply would make a TLS client think that this node does not support TLS.
             if self.tls.is_none() {
@@ -245,7 +245,7 @@ impl<H: Handler> Server<H> {
 
         let stream = match &self.tls {
             None => Either::Left(stream),
-            Some(tls) => match self.negotiate_tls(stream, tls, &permit.close).await {
+            Some(tls) => match self.negotiate_tls(stream, tls, &permit.close_signal).await {
                 Some(stream) => stream,
                 None => return,
             },
@@ -264,7 +264,7 @@ impl<H: Handler> Server<H> {
             }
             let mut request = request.map(Body::new);
             let is_http2 = request.version() == Version::HTTP_2;
-            let http2 = is_http2.then(|| self.stream_rules.guard(&mut request));
+            let http2 = is_http2.then(|| self.stream_rules.guard_request(&mut request));
             respond(
                 self.handler.clone(),
                 Arc::clone(traffic),
@@ -276,11 +276,11 @@ impl<H: Handler> Server<H> {
 
         // Serve until the connection closes. On eviction or shutdown, let it finish its current
         // requests first.
-        let mut connection = pin!(self.http.serve_connection(io, service));
+        let mut connection = pin!(self.connection_builder.serve_connection(io, service));
         let result = tokio::select! {
             biased;
             result = &mut connection => result,
-            () = permit.close.cancelled() => {
+            () = permit.close_signal.cancelled() => {
                 connection.as_mut().graceful_shutdown();
                 connection.await
             }
@@ -334,14 +334,14 @@ impl<H: Handler> Server<H> {
     }
 
     async fn stop(&self, grace: Duration) {
-        self.draining.cancel();
+        self.drain_signal.cancel();
         self.tasks.tracker.close();
         if tokio::time::timeout(grace, self.tasks.tracker.wait()).await.is_err() {
             tracing::warn!(
                 connections = self.tasks.tracker.len(),
                 "closed the remaining client connections during shutdown"
             );
-            self.tasks.abort.cancel();
+            self.tasks.abort_signal.cancel();
             self.tasks.tracker.wait().await;
         }
     }
@@ -356,10 +356,10 @@ fn tune_socket(stream: &TcpStream) {
     let _ = socket2::SockRef::from(stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
 }
 
-/// Runs the handler, and keeps the connection's [`Traffic`] up to date.
+/// Runs the handler, and keeps the connection's [`ConnectionActivity`] up to date.
 async fn respond(
     handler: impl Handler,
-    traffic: Arc<Traffic>,
+    traffic: Arc<ConnectionActivity>,
     is_shutting_down: Arc<AtomicBool>,
     mut request: Request<Body>,
     http2: Option<GuardedRequest>,
@@ -374,7 +374,7 @@ async fn respond(
         return Err(*lost);
     }
     traffic.on_response(response.status().is_success());
-    if response.extensions().get::<HadToken>().is_some() {
+    if response.extensions().get::<AuthenticatedResponse>().is_some() {
         traffic.on_token();
     }
 
@@ -455,12 +455,12 @@ fn connection_builder(tasks: ConnectionTasks, options: &Options) -> Builder<Conn
 #[derive(Clone, Debug, Default)]
 struct ConnectionTasks {
     tracker: TaskTracker,
-    abort: CancellationToken,
+    abort_signal: CancellationToken,
 }
 
 impl<F: Future<Output = ()> + Send + 'static> Executor<F> for ConnectionTasks {
     fn execute(&self, task: F) {
-        let abort = self.abort.clone();
+        let abort = self.abort_signal.clone();
         self.tracker.spawn(async move {
             abort.run_until_cancelled(task).await;
         });

@@ -52,7 +52,7 @@ pub(super) struct ConnectionDeadlines {
 
 /// The request activity on one connection, shared between the HTTP layer and the guarded stream.
 #[derive(Debug)]
-pub(super) struct Traffic {
+pub(super) struct ConnectionActivity {
     opened_at: Instant,
     /// When the last request ended, in milliseconds since `opened_at`.
     last_finished_ms: AtomicU64,
@@ -65,10 +65,10 @@ pub(super) struct Traffic {
     may_have_unread_body: AtomicBool,
     /// The bytes read since the last request finished: the next request's headers, and possibly
     /// more.
-    head: Mutex<Vec<u8>>,
+    head_bytes: Mutex<Vec<u8>>,
 }
 
-impl Default for Traffic {
+impl Default for ConnectionActivity {
     fn default() -> Self {
         Self {
             opened_at: Instant::now(),
@@ -78,12 +78,12 @@ impl Default for Traffic {
             requests_finished: AtomicU64::new(0),
             is_multiplexed: AtomicBool::new(false),
             may_have_unread_body: AtomicBool::new(false),
-            head: Mutex::default(),
+            head_bytes: Mutex::default(),
         }
     }
 }
 
-impl Traffic {
+impl ConnectionActivity {
     /// Returns how long the connection has been without an active request.
     pub(super) fn idle_time(&self, now: Instant) -> Duration {
         let idle_since =
@@ -116,7 +116,7 @@ impl Traffic {
 
     /// Whether the most recent request contained a Content-Length header on the wire.
     pub(super) fn has_content_length(&self) -> bool {
-        let head = self.head.lock();
+        let head = self.head_bytes.lock();
         let mut lines = head
             .split(|b| *b == b'\n')
             .map(<[u8]>::trim_ascii_end)
@@ -135,7 +135,7 @@ impl Traffic {
 
 /// A guard that marks the connection as busy while a request is in progress.
 #[derive(Debug)]
-pub(super) struct ActiveRequest(Arc<Traffic>);
+pub(super) struct ActiveRequest(Arc<ConnectionActivity>);
 
 impl Drop for ActiveRequest {
     fn drop(&mut self) {
@@ -149,7 +149,7 @@ impl Drop for ActiveRequest {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ExpectedInput {
     /// The connection is new, or the headers of a request have started to arrive.
-    Head,
+    RequestHead,
     /// The connection is idle.
     NextRequest,
 }
@@ -158,7 +158,7 @@ enum ExpectedInput {
 #[derive(Debug)]
 pub(super) struct GuardedStream<S> {
     stream: S,
-    traffic: Arc<Traffic>,
+    traffic: Arc<ConnectionActivity>,
     deadlines: ConnectionDeadlines,
     expected_input: ExpectedInput,
     /// The deadline for the input that the connection is waiting for.
@@ -166,29 +166,33 @@ pub(super) struct GuardedStream<S> {
     /// Fires at `read_deadline` or earlier. When the deadline is extended, the timer is not reset
     /// until it fires, which saves a timer update per request.
     read_timer: Pin<Box<Sleep>>,
-    /// The value of `Traffic::requests_started` when the read deadline was last chosen.
+    /// The value of `ConnectionActivity::requests_started` when the read deadline was last chosen.
     seen_requests: u64,
     /// Runs while a write is blocked because the client is not reading.
     write_timer: Option<Pin<Box<Sleep>>>,
     /// Whether the last flush waited for the client.
     is_flushing: bool,
-    linger: Option<Linger>,
+    linger: Option<LingeringClose>,
 }
 
 #[derive(Debug)]
-struct Linger {
+struct LingeringClose {
     timeout: Pin<Box<Sleep>>,
     bytes_read: usize,
 }
 
 impl<S> GuardedStream<S> {
-    pub(super) fn new(stream: S, traffic: Arc<Traffic>, deadlines: ConnectionDeadlines) -> Self {
+    pub(super) fn new(
+        stream: S,
+        traffic: Arc<ConnectionActivity>,
+        deadlines: ConnectionDeadlines,
+    ) -> Self {
         let read_deadline = Instant::now() + deadlines.header;
         Self {
             stream,
             traffic,
             deadlines,
-            expected_input: ExpectedInput::Head,
+            expected_input: ExpectedInput::RequestHead,
             read_deadline,
             read_timer: Box::pin(tokio::time::sleep_until(read_deadline)),
             seen_requests: 0,
@@ -210,10 +214,10 @@ impl<S> GuardedStream<S> {
             || requests_started != self.seen_requests;
         if is_new_head {
             self.seen_requests = requests_started;
-            self.expect_input(ExpectedInput::Head, self.deadlines.header);
+            self.expect_input(ExpectedInput::RequestHead, self.deadlines.header);
         }
 
-        let mut head = self.traffic.head.lock();
+        let mut head = self.traffic.head_bytes.lock();
         if is_new_head {
             head.clear();
             head.shrink_to(HEAD_BUFFER_CAPACITY);
@@ -297,7 +301,7 @@ impl<S> GuardedStream<S> {
 impl<S: AsyncRead + Unpin> GuardedStream<S> {
     /// Discards input until the client closes its side or one of the linger limits is reached.
     fn poll_linger(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        let linger = self.linger.get_or_insert_with(|| Linger {
+        let linger = self.linger.get_or_insert_with(|| LingeringClose {
             timeout: Box::pin(tokio::time::sleep(LINGER_TIMEOUT)),
             bytes_read: 0,
         });

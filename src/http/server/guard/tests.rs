@@ -10,15 +10,15 @@ const DEADLINES: ConnectionDeadlines = ConnectionDeadlines {
     write: Duration::from_secs(30),
 };
 
-fn guarded() -> (DuplexStream, GuardedStream<DuplexStream>, Arc<Traffic>) {
+fn guarded() -> (DuplexStream, GuardedStream<DuplexStream>, Arc<ConnectionActivity>) {
     guarded_with(DEADLINES)
 }
 
 fn guarded_with(
     deadlines: ConnectionDeadlines,
-) -> (DuplexStream, GuardedStream<DuplexStream>, Arc<Traffic>) {
+) -> (DuplexStream, GuardedStream<DuplexStream>, Arc<ConnectionActivity>) {
     let (client, server) = duplex(64);
-    let traffic = Arc::new(Traffic::default());
+    let traffic = Arc::new(ConnectionActivity::default());
     (client, GuardedStream::new(server, Arc::clone(&traffic), deadlines), traffic)
 }
 

@@ -23,7 +23,7 @@ use prost::Message;
 use uuid::Uuid;
 
 use super::proto::{self, request};
-use super::replica::{self, LastTopology};
+use super::replica::{self, TopologyCache};
 use super::{CallMessage, read_header, read_reply, write_header};
 
 pub(in crate::mesh) fn topology(members: u16) -> Topology {
@@ -237,8 +237,8 @@ proptest! {
         prop_assert_eq!(wire.id, id);
         prop_assert_eq!(replica::read_request(wire), Ok(call));
 
-        let mut sender_cache = LastTopology::default();
-        let mut receiver_cache = LastTopology::default();
+        let mut sender_cache = TopologyCache::default();
+        let mut receiver_cache = TopologyCache::default();
         for (id, result) in (0..).zip(results) {
             let wire = round_trip(&replica::write_reply(id, result.clone(), &mut sender_cache));
             prop_assert_eq!(wire.id, id);
@@ -267,7 +267,7 @@ proptest! {
         }
 
         read(&bytes, replica::read_request);
-        let mut topology = LastTopology::default();
+        let mut topology = TopologyCache::default();
         read(&bytes, |reply: proto::Reply| replica::read_reply(reply.reply, &mut topology));
         read(&bytes, |header| read_header(Some(header)));
         read(&bytes, proto::NodeInfoReply::read);
@@ -346,8 +346,8 @@ fn malformed_requests_are_rejected() {
 fn malformed_reply_becomes_lost() {
     let reply = proto::reply::Reply::WrongEpoch("{}".into());
     assert_eq!(
-        replica::read_reply(Some(reply), &mut LastTopology::default()),
+        replica::read_reply(Some(reply), &mut TopologyCache::default()),
         Err(PeerError::Lost)
     );
-    assert_eq!(replica::read_reply(None, &mut LastTopology::default()), Err(PeerError::Lost));
+    assert_eq!(replica::read_reply(None, &mut TopologyCache::default()), Err(PeerError::Lost));
 }

@@ -79,7 +79,7 @@ fn encode_promise(promise: Promise) -> proto::Reply {
     replica::write_reply(
         1,
         Ok(ReplicaReply::Promised(Box::new(promise))),
-        &mut LastTopology::default(),
+        &mut TopologyCache::default(),
     )
 }
 
@@ -104,7 +104,7 @@ fn promise_sends_record_once_if_accepted_equals_stored() {
 
     for promise in [same, different, accepted_only] {
         let wire = round_trip(&encode_promise(promise.clone()));
-        let read = replica::read_reply(wire.reply, &mut LastTopology::default());
+        let read = replica::read_reply(wire.reply, &mut TopologyCache::default());
         assert_eq!(read, Ok(ReplicaReply::Promised(Box::new(promise))));
     }
 }
@@ -185,7 +185,7 @@ fn malformed_promise_becomes_lost() {
             proto::Promise { accepted: Some(accepted), record, floor, results: Default::default() };
         replica::read_reply(
             Some(proto::reply::Reply::Promised(Box::new(promise))),
-            &mut LastTopology::default(),
+            &mut TopologyCache::default(),
         )
     };
 

@@ -27,7 +27,7 @@ pub(super) enum ForwardResult {
     /// The proposal did not arrive or was rejected. Another node may propose it.
     NotExecuted,
     /// The proposal may have been executed.
-    Lost(PeerError),
+    OutcomeUnknown(PeerError),
 }
 
 /// Whether this verdict is stored under the `Idempotency-Key`, so that every retry gets the same
@@ -85,7 +85,7 @@ impl ConditionalWrites {
             match self.forward(to, &proposal, deadline, may_retry && lost_attempt.is_none()).await {
                 ForwardResult::Verdict(verdict) => break Some(Ok(verdict)),
                 ForwardResult::NotExecuted => {}
-                ForwardResult::Lost(error) => {
+                ForwardResult::OutcomeUnknown(error) => {
                     let is_second_loss = lost_attempt.is_some();
                     lost_attempt = Some((to, ReplyError::Peer(error)));
                     if is_second_loss || !may_retry || Instant::now() >= deadline {
@@ -132,14 +132,14 @@ impl ConditionalWrites {
         deadline: Instant,
         may_retry: bool,
     ) -> ForwardResult {
-        self.metrics.forwarded.increment(1);
+        self.metrics.forwarded_proposals.increment(1);
         let timeout_ms = proposer_timeout_ms(deadline);
-        let recording =
-            trace::recorder().map(|recorder| (steps::record_forward(&recorder, to), recorder));
+        let recording = trace::current_recorder()
+            .map(|recorder| (steps::record_forward(&recorder, to), recorder));
         let request = PeerRequest::Propose {
             proposal: Box::new(proposal.clone()),
             timeout_ms,
-            trace: trace::current(),
+            trace: trace::current_trace(),
             wants_steps: recording.is_some(),
             followers: Vec::new(),
         };
@@ -155,8 +155,10 @@ impl ConditionalWrites {
 
         match reply {
             Ok(PeerReply::Proposed { verdict, .. }) => ForwardResult::Verdict(*verdict),
-            Ok(_) => ForwardResult::Lost(PeerError::Protocol("sent an unexpected reply".into())),
-            Err(error) if error.may_have_executed() => ForwardResult::Lost(error),
+            Ok(_) => ForwardResult::OutcomeUnknown(PeerError::Protocol(
+                "sent an unexpected reply".into(),
+            )),
+            Err(error) if error.may_have_executed() => ForwardResult::OutcomeUnknown(error),
             Err(error) => {
                 log::debug!(%to, %error, "a replica rejected a forwarded proposal");
                 ForwardResult::NotExecuted
@@ -200,6 +202,6 @@ impl ConditionalWrites {
 
         let key = proposal.key.clone();
         let request = ReplicaRequest::Read { key, part: ReadPart::Version, hints: false };
-        self.coordinator.broadcast(&[to], ring.epoch(), &request, deadline).next().await;
+        self.coordinator.broadcast(&[to], ring.epoch(), &request, deadline).next_reply().await;
     }
 }

@@ -27,7 +27,7 @@ metrics::table! {
 #[derive(Debug)]
 pub(super) struct Metrics {
     verdicts: [Counter; VERDICT_NAMES.len()],
-    pub(super) forwarded: Counter,
+    pub(super) forwarded_proposals: Counter,
     pub(super) ballots: Counter,
 }
 
@@ -36,7 +36,7 @@ impl Metrics {
         let verdict = |name| metrics::counter(VERDICTS, &[("verdict", name)]);
         Self {
             verdicts: VERDICT_NAMES.map(verdict),
-            forwarded: metrics::counter(PROPOSALS_FORWARDED, &[]),
+            forwarded_proposals: metrics::counter(PROPOSALS_FORWARDED, &[]),
             ballots: metrics::counter(BALLOTS, &[]),
         }
     }

@@ -56,7 +56,7 @@ pub struct ConditionalWrites {
     queue: ProposalQueue,
     unused_ballots: UnusedBallots,
     /// A permit for each batch that is being decided.
-    permits: Semaphore,
+    batch_permits: Semaphore,
     /// Set when this node is stopping, so that it leaves proposals to other nodes.
     is_stopping: AtomicBool,
     metrics: Metrics,
@@ -69,7 +69,7 @@ impl ConditionalWrites {
             coordinator: Arc::clone(coordinator),
             queue: ProposalQueue::default(),
             unused_ballots: UnusedBallots::new(parts.options.memory.cache_bytes / 8),
-            permits: Semaphore::new(CONCURRENT_BATCHES),
+            batch_permits: Semaphore::new(CONCURRENT_BATCHES),
             is_stopping: AtomicBool::new(false),
             metrics: Metrics::new(),
         })
@@ -171,7 +171,7 @@ impl ConditionalWrites {
         let verdict = verdict.map_err(|failure| PeerError::Refused(failure.kind.to_string()))?;
         let verdict = if is_read { verdict } else { without_large_value(verdict) };
 
-        let steps = trace::recorder().map(|recorder| recorder.recording().read().steps);
+        let steps = trace::current_recorder().map(|recorder| recorder.recording().read().steps);
         Ok(PeerReply::Proposed {
             verdict: Box::new(verdict),
             steps: steps.unwrap_or_default(),
@@ -227,7 +227,7 @@ fn client_result(verdict: Verdict, placement: Arc<Placement>) -> Result<Receipt,
         Verdict::Unfit { error, expires_at_ms } => {
             failure(FailureKind::Unfit { error, expires_at_ms })
         }
-        Verdict::KeyReused => failure(FailureKind::KeyReused),
+        Verdict::KeyReused => failure(FailureKind::IdempotencyKeyReused),
         Verdict::Conflict => failure(FailureKind::Conflict),
         Verdict::Exhausted => failure(FailureKind::VersionsExhausted),
         Verdict::Unavailable { required, acked, failed } => {

@@ -25,7 +25,7 @@ use crate::trace::{self, debug_log};
 /// The upper bound on the random delay before retrying with a new ballot. The bound doubles with
 /// each retry.
 const BALLOT_BACKOFF: Backoff =
-    Backoff { first: Duration::from_millis(4), max: Duration::from_millis(200) };
+    Backoff { initial_delay: Duration::from_millis(4), max_delay: Duration::from_millis(200) };
 
 struct ActiveBatch<'a> {
     key: &'a Key,
@@ -93,7 +93,7 @@ impl ConditionalWrites {
             Ok(ticket) => ticket,
             Err(overloaded) => return Ok(*overloaded),
         };
-        let verdict = match ticket.result().await {
+        let verdict = match ticket.wait_for_result().await {
             Some(result) => result?,
             None => unknown_verdict(&ring, &proposal.key, self.parts.me, PeerError::Lost),
         };
@@ -159,12 +159,12 @@ impl ConditionalWrites {
         loop {
             // Limit the number of concurrent batches, because each one holds the values that the
             // replicas return with their promises.
-            let _permit = self.permits.acquire().await;
+            let _permit = self.batch_permits.acquire().await;
             ring = self.parts.routing.ring().unwrap_or(ring);
             let placement = Arc::clone(ring.placement(ring.token(&key).slot()));
             let Some(batch) = self.next_batch(&key, &ring, &placement) else { return };
 
-            let ProposalBatch { machine, deadline, context, replies } = batch;
+            let ProposalBatch { machine, deadline, trace_context, reply_senders } = batch;
             let batch = ActiveBatch {
                 key: &key,
                 machine: &machine,
@@ -174,9 +174,9 @@ impl ConditionalWrites {
                 deadline,
                 unused_ballot: self.unused_ballots.take(ring.token(&key)),
             };
-            let results = context.run(self.decide(batch)).await;
+            let results = trace_context.run(self.decide(batch)).await;
 
-            for (reply, result) in replies.into_iter().zip(results) {
+            for (reply, result) in reply_senders.into_iter().zip(results) {
                 // The client may have disconnected.
                 let _ = reply.send(result);
             }
@@ -307,7 +307,7 @@ impl ConditionalWrites {
     /// Waits for the next reply of the current round, and passes it to the state machine.
     async fn next_reply(&self, batch: &mut ActiveBatch<'_>) -> Result<ProposerStep, Failure> {
         let received = match &mut batch.round {
-            Some(round) => round.next().await,
+            Some(round) => round.next_reply().await,
             None => None,
         };
         let Some((from, reply)) = received else {

@@ -54,24 +54,24 @@ struct KeyQueues {
 
 #[derive(Debug, Default)]
 struct KeyQueue {
-    waiting: VecDeque<WaitingOperation>,
+    waiting_operations: VecDeque<WaitingOperation>,
     /// The batch that is being decided: the ticket numbers of its operations, and its state
     /// machine.
-    running: Option<(Vec<u64>, Arc<Mutex<ProposerMachine>>)>,
+    running_batch: Option<(Vec<u64>, Arc<Mutex<ProposerMachine>>)>,
     has_task: bool,
     ticket_count: usize,
     /// When the most recently scheduled "condition failed" response is due to be sent.
     last_rejection_due_at: Option<Instant>,
     /// The key's record after the last batch, if known. `Some(None)` means that it has no record.
-    last_known: Option<Option<Record>>,
+    last_known_record: Option<Option<Record>>,
 }
 
 #[derive(Debug)]
 struct WaitingOperation {
-    number: u64,
+    ticket_number: u64,
     proposal: Proposal,
     deadline: Instant,
-    context: TraceContext,
+    trace_context: TraceContext,
     reply: oneshot::Sender<ProposalResult>,
 }
 
@@ -82,8 +82,8 @@ pub(super) struct ProposalBatch {
     /// The latest deadline among the operations.
     pub(super) deadline: Instant,
     /// The first operation's trace context. A traced operation is always the first in its batch.
-    pub(super) context: TraceContext,
-    pub(super) replies: Vec<oneshot::Sender<ProposalResult>>,
+    pub(super) trace_context: TraceContext,
+    pub(super) reply_senders: Vec<oneshot::Sender<ProposalResult>>,
 }
 
 /// An operation's entry in the queue. Dropping it cancels the operation if it is still waiting.
@@ -92,7 +92,7 @@ pub(super) struct QueueTicket<'a> {
     key: Key,
     number: u64,
     deadline: Instant,
-    result: oneshot::Receiver<ProposalResult>,
+    result_receiver: oneshot::Receiver<ProposalResult>,
     /// Whether the caller must spawn a task to process the key's queue, because none is running.
     pub(super) needs_task: bool,
 }
@@ -109,15 +109,21 @@ impl ProposalQueue {
         keys.last_ticket_number += 1;
         let number = keys.last_ticket_number;
         let key = proposal.key.clone();
-        let (reply, result) = oneshot::channel();
+        let (reply, result_receiver) = oneshot::channel();
 
         let queue = keys.queues.entry(key.clone()).or_default();
-        let context = TraceContext::current();
-        queue.waiting.push_back(WaitingOperation { number, proposal, deadline, context, reply });
+        let trace_context = TraceContext::current();
+        queue.waiting_operations.push_back(WaitingOperation {
+            ticket_number: number,
+            proposal,
+            deadline,
+            trace_context,
+            reply,
+        });
         queue.ticket_count += 1;
 
         let needs_task = !std::mem::replace(&mut queue.has_task, true);
-        Some(QueueTicket { queue: self, key, number, deadline, result, needs_task })
+        Some(QueueTicket { queue: self, key, number, deadline, result_receiver, needs_task })
     }
 
     /// Whether the queue is so full that each caller should add only one operation.
@@ -134,51 +140,52 @@ impl ProposalQueue {
     ) -> Option<ProposalBatch> {
         let mut keys = self.keys.lock();
         let queue = keys.queues.get_mut(key)?;
-        let Some(first) = queue.waiting.front() else {
+        let Some(first) = queue.waiting_operations.front() else {
             queue.has_task = false;
-            queue.running = None;
+            queue.running_batch = None;
             keys.remove_if_unused(key);
             return None;
         };
-        let context = first.context.clone();
+        let trace_context = first.trace_context.clone();
 
         // The first operation is always taken. Others join it as long as they fit into a message.
         let mut count = 1;
         let mut bytes = first.proposal.edit.size();
-        for next in queue.waiting.iter().take(limit).skip(1) {
+        for next in queue.waiting_operations.iter().take(limit).skip(1) {
             bytes += next.proposal.edit.size();
-            if bytes > MESH_MESSAGE_BYTES_MAX || next.context.records_steps() {
+            if bytes > MESH_MESSAGE_BYTES_MAX || next.trace_context.records_steps() {
                 break;
             }
             count += 1;
         }
 
-        let deadline = queue.waiting.iter().take(count).map(|next| next.deadline).max()?;
-        let (numbers, proposals, replies): (Vec<_>, Vec<_>, Vec<_>) = queue
-            .waiting
+        let deadline =
+            queue.waiting_operations.iter().take(count).map(|next| next.deadline).max()?;
+        let (numbers, proposals, reply_senders): (Vec<_>, Vec<_>, Vec<_>) = queue
+            .waiting_operations
             .drain(..count)
-            .map(|next| (next.number, next.proposal, next.reply))
+            .map(|next| (next.ticket_number, next.proposal, next.reply))
             .collect();
 
         let machine = Arc::new(Mutex::new(new_machine(proposals)));
-        queue.running = Some((numbers, Arc::clone(&machine)));
-        Some(ProposalBatch { machine, deadline, context, replies })
+        queue.running_batch = Some((numbers, Arc::clone(&machine)));
+        Some(ProposalBatch { machine, deadline, trace_context, reply_senders })
     }
 
     /// Publishes the key's record after a batch. Call this before sending the batch's results.
     pub(super) fn publish_record(&self, key: &Key, current: Option<Option<Record>>) {
         if let Some(queue) = self.keys.lock().queues.get_mut(key) {
-            queue.last_known = current;
+            queue.last_known_record = current;
         }
     }
 }
 
 impl QueueTicket<'_> {
     /// Waits for the result until the deadline. Returns `None` if the node stopped first.
-    pub(super) async fn result(&mut self) -> Option<ProposalResult> {
-        match timeout_at(self.deadline, &mut self.result).await {
+    pub(super) async fn wait_for_result(&mut self) -> Option<ProposalResult> {
+        match timeout_at(self.deadline, &mut self.result_receiver).await {
             Ok(result) => result.ok(),
-            Err(_) => self.withdraw().map(Ok).or_else(|| self.result.try_recv().ok()),
+            Err(_) => self.withdraw().map(Ok).or_else(|| self.result_receiver.try_recv().ok()),
         }
     }
 
@@ -190,7 +197,7 @@ impl QueueTicket<'_> {
             return Some(Verdict::Conflict);
         }
 
-        let (numbers, machine) = queue.running.as_ref()?;
+        let (numbers, machine) = queue.running_batch.as_ref()?;
         let index = numbers.iter().position(|number| *number == self.number)?;
         Some(machine.lock().withdraw(index))
     }
@@ -211,7 +218,7 @@ impl QueueTicket<'_> {
             sleep(pause).await;
         }
 
-        self.queue.keys.lock().queues.get(&self.key)?.last_known.clone()
+        self.queue.keys.lock().queues.get(&self.key)?.last_known_record.clone()
     }
 
     /// Returns when to send this "condition failed" response, so that it is spaced out from the
@@ -227,8 +234,9 @@ impl QueueTicket<'_> {
 impl KeyQueue {
     /// Returns whether the operation was still waiting.
     fn remove_waiting(&mut self, number: u64) -> bool {
-        let found = self.waiting.binary_search_by_key(&number, |waiting| waiting.number);
-        found.is_ok_and(|index| self.waiting.remove(index).is_some())
+        let found =
+            self.waiting_operations.binary_search_by_key(&number, |waiting| waiting.ticket_number);
+        found.is_ok_and(|index| self.waiting_operations.remove(index).is_some())
     }
 }
 
@@ -287,7 +295,8 @@ mod tests {
         assert_eq!(tickets.iter().filter(|ticket| ticket.needs_task).count(), 1);
 
         tickets.pop();
-        let batches = std::iter::from_fn(|| next_batch(&queue)).map(|batch| batch.replies.len());
+        let batches =
+            std::iter::from_fn(|| next_batch(&queue)).map(|batch| batch.reply_senders.len());
         assert_eq!(batches.collect::<Vec<_>>(), [3, 1, 1, 1]);
 
         drop(tickets);
@@ -301,8 +310,8 @@ mod tests {
         let _batch = next_batch(&queue);
         let mut waiting = enqueue(&queue, 1).unwrap();
 
-        assert!(matches!(running.result().await, Some(Ok(Verdict::Unavailable { .. }))));
-        assert_eq!(waiting.result().await, Some(Ok(Verdict::Conflict)));
+        assert!(matches!(running.wait_for_result().await, Some(Ok(Verdict::Unavailable { .. }))));
+        assert_eq!(waiting.wait_for_result().await, Some(Ok(Verdict::Conflict)));
         assert!(next_batch(&queue).is_none());
     }
 

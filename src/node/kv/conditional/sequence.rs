@@ -96,11 +96,11 @@ impl ConditionalWrites {
         deadline: Instant,
     ) -> Vec<Verdict> {
         let Some((first, followers)) = proposals.split_first() else { return Vec::new() };
-        self.metrics.forwarded.increment(proposals.len() as u64);
+        self.metrics.forwarded_proposals.increment(proposals.len() as u64);
         let request = PeerRequest::Propose {
             proposal: Box::new(first.clone()),
             timeout_ms: proposer_timeout_ms(deadline),
-            trace: trace::current(),
+            trace: trace::current_trace(),
             wants_steps: false,
             followers: followers.to_vec(),
         };
@@ -172,7 +172,7 @@ impl ConditionalWrites {
 
         let mut verdicts = Vec::new();
         for mut ticket in tickets {
-            verdicts.push(match ticket.result().await {
+            verdicts.push(match ticket.wait_for_result().await {
                 Some(Ok(verdict)) => verdict,
                 Some(Err(failure)) => Verdict::Unavailable {
                     required: quorum_size(&ring, &key),

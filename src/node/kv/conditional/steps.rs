@@ -36,7 +36,7 @@ pub(super) fn record_proposer(
 }
 
 pub(super) fn record_verdict(verdict: &Verdict) {
-    let Some(recorder) = trace::recorder() else { return };
+    let Some(recorder) = trace::current_recorder() else { return };
     let detail = match verdict {
         Verdict::Applied { .. } => "the write was applied".into(),
         Verdict::ConditionFailed { current: Some(record) } if !record.is_tombstone() => {

@@ -418,7 +418,10 @@ async fn repeated_idempotent_write_is_applied_once() {
     assert_eq!(world.read(1).await.as_deref(), Some("b"));
 
     let other = world.put_with(2, Condition::default(), "c", key("c")).await.unwrap_err();
-    assert_eq!((other.kind, other.outcome), (FailureKind::KeyReused, Some(Outcome::NotApplied)));
+    assert_eq!(
+        (other.kind, other.outcome),
+        (FailureKind::IdempotencyKeyReused, Some(Outcome::NotApplied))
+    );
 }
 
 #[tokio::test(start_paused = true)]

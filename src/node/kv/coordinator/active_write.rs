@@ -47,8 +47,8 @@ impl ActiveWrite {
         reachability: ReachabilityOf<'_>,
     ) -> SmallVec<[WriteToSend; 4]> {
         debug_log::reply_received(
-            tag.from(),
-            tag.target(),
+            tag.replying_node(),
+            tag.hint_target(),
             &self.key,
             self.machine.version(),
             reply,
@@ -58,8 +58,10 @@ impl ActiveWrite {
             RequestTag::Write { from, round } if round == self.round => {
                 self.machine.on_write(from, reply, reachability)
             }
-            RequestTag::Hint { from, target, counted, round } if round == self.round => {
-                self.machine.on_hint(from, target, counted, reply, reachability)
+            RequestTag::Hint { from, target, counts_toward_quorum, round }
+                if round == self.round =>
+            {
+                self.machine.on_hint(from, target, counts_toward_quorum, reply, reachability)
             }
             _ => return SmallVec::new(),
         };
@@ -80,7 +82,7 @@ pub(super) fn write_request(
             (to, ReplicaRequest::Write { key, record }, RequestTag::Write { from: to, round })
         }
         WriteToSend::Hint { to, target, counted } => {
-            let tag = RequestTag::Hint { from: to, target, counted, round };
+            let tag = RequestTag::Hint { from: to, target, counts_toward_quorum: counted, round };
             (to, ReplicaRequest::Hint { target, key, record, counted }, tag)
         }
     }

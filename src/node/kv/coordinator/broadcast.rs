@@ -68,7 +68,7 @@ impl Broadcast<'_> {
         reply: &ReplicaResult,
         placement: &Placement,
     ) {
-        let Some(round) = self.inbox.round() else { return };
+        let Some(round) = self.inbox.round_recorder() else { return };
         let tag = RequestTag::Query { from }.pack();
 
         match reply {
@@ -91,13 +91,13 @@ impl Broadcast<'_> {
 
     /// Returns the next reply, or `None` at the deadline. Nodes that time out along the way are
     /// reported to the peer health table.
-    pub(crate) async fn next(&mut self) -> Option<(NodeNum, ReplicaResult)> {
+    pub(crate) async fn next_reply(&mut self) -> Option<(NodeNum, ReplicaResult)> {
         let health = &self.coordinator.parts.health;
         loop {
             match self.in_flight.next_event(&self.inbox, self.deadline, health).await {
-                RequestEvent::Reply(tag, reply) => return Some((tag.from(), reply)),
-                RequestEvent::Silence(_) => {}
-                RequestEvent::Deadline => return None,
+                RequestEvent::Reply(tag, reply) => return Some((tag.replying_node(), reply)),
+                RequestEvent::NodesTimedOut(_) => {}
+                RequestEvent::DeadlinePassed => return None,
             }
         }
     }

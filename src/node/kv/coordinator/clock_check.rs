@@ -94,7 +94,7 @@ impl Coordinator {
                 let request = ReplicaRequest::Read { key, part, hints: false };
                 self.broadcast(&pending, ring.epoch(), &request, deadline)
             });
-            let (from, reply) = match round.next().await {
+            let (from, reply) = match round.next_reply().await {
                 Some(received) if Instant::now() < deadline => received,
                 _ => return Err(timeout_failure(placement, level, agrees)),
             };

@@ -6,7 +6,7 @@
 //! - Every attempt begins with a quorum read, and writes nothing if a majority already has this
 //!   version or a newer record. The record is rejected if the key has different content under the
 //!   same version. A value that was written later counts as newer regardless of its version (see
-//!   [`ActiveImport::written`]).
+//!   [`ActiveImport::written_at`]).
 //! - A tombstone that is new to the key is stored as if it had been written just now, so that it
 //!   lives for a full grace period.
 //! - If the key has no record, the imported version must be above the greatest version that its
@@ -48,18 +48,18 @@ use crate::trace;
 pub(crate) enum ImportOutcome {
     Done(ImportVerdict),
     /// A new record was stored over an existing value.
-    Replaced,
+    ReplacedValue,
     /// The replicas rejected the record.
     Refused(Refusal),
     /// The key has different content under the same version.
-    Differs,
+    ValueConflict,
 }
 
 /// Why an imported value was skipped as outdated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SkipReason {
     /// The key has a different value.
-    Changed,
+    ValueChanged,
     /// The key has a tombstone.
     Deleted,
     /// The slot has purged tombstones, and one of them may have belonged to this key.
@@ -74,7 +74,7 @@ pub(crate) struct ActiveImport {
     /// When the record was originally written. An existing value with a later write time wins, even
     /// if its version is lower, because versions from different clusters are not comparable. This
     /// does not apply to existing tombstones, whose write time may have been reset by an import.
-    written: Hlc,
+    written_at: Hlc,
     /// Whether any attempt has sent the record to the home replicas.
     was_sent: bool,
     /// Whether the key was missing or deleted on a majority before the first attempt.
@@ -83,7 +83,7 @@ pub(crate) struct ActiveImport {
     has_stored: bool,
     /// The tombstone that must overwrite the record before the import returns. It is set when some
     /// replicas have stored the record but others will never accept it.
-    pub(super) replacement: Option<Record>,
+    pub(super) pending_tombstone: Option<Record>,
     /// The reason to report if the record is skipped as outdated. Updated whenever the key is read.
     skip_reason: Option<SkipReason>,
 }
@@ -95,11 +95,11 @@ impl ActiveImport {
         Self {
             key,
             record,
-            written,
+            written_at: written,
             was_sent: false,
             was_absent: false,
             has_stored: false,
-            replacement: None,
+            pending_tombstone: None,
             skip_reason: None,
         }
     }
@@ -109,7 +109,7 @@ impl ActiveImport {
     pub(crate) fn skip_reason(&self) -> Option<SkipReason> {
         if self.record.is_tombstone() {
             None
-        } else if self.replacement.is_some() {
+        } else if self.pending_tombstone.is_some() {
             Some(SkipReason::Purged)
         } else {
             self.skip_reason
@@ -129,7 +129,7 @@ impl ActiveImport {
             {
                 None
             }
-            _ => Some(SkipReason::Changed),
+            _ => Some(SkipReason::ValueChanged),
         };
     }
 
@@ -141,13 +141,13 @@ impl ActiveImport {
         match existing.version.cmp(&self.record.version) {
             Ordering::Greater => Some(older),
             Ordering::Equal if existing.content != self.record.content => {
-                Some(ImportOutcome::Differs)
+                Some(ImportOutcome::ValueConflict)
             }
             // Our earlier attempt may have stored this copy. Write again, because a replica that
             // did not reply may still reject the record as purged.
             _ if self.was_sent => None,
             Ordering::Equal => Some(unchanged),
-            Ordering::Less if !existing.is_tombstone() && existing.written > self.written => {
+            Ordering::Less if !existing.is_tombstone() && existing.written > self.written_at => {
                 Some(older)
             }
             // The imported tombstone says that this value has expired, but the exporting cluster's
@@ -193,7 +193,7 @@ impl Coordinator {
 
         let receipt = result?;
         if is_value && !receipt.created {
-            Ok(ImportOutcome::Replaced)
+            Ok(ImportOutcome::ReplacedValue)
         } else {
             Ok(ImportOutcome::Done(ImportVerdict::Stored))
         }
@@ -219,7 +219,7 @@ impl Coordinator {
             // The send fails if the caller was dropped. Nothing else needs the result.
             let _ = sender.send(result);
         };
-        self.parts.spawn.spawn(Box::pin(trace::with_trace(trace::current(), attempt)));
+        self.parts.spawn.spawn(Box::pin(trace::with_trace(trace::current_trace(), attempt)));
 
         // The task is only dropped without a result when the node is stopping.
         receiver
@@ -243,7 +243,7 @@ impl Coordinator {
 
         // Skip the write if an earlier attempt has already decided that the record must be
         // overwritten with a tombstone.
-        if import.replacement.is_none() {
+        if import.pending_tombstone.is_none() {
             let outcome = match self.check_existing(import, deadline).await? {
                 Some(outcome) => outcome,
                 None => self.import_once(import, Arc::clone(&ring), deadline).await?,
@@ -251,7 +251,7 @@ impl Coordinator {
             match outcome {
                 ImportOutcome::Done(ImportVerdict::Older { take_back: true }) => {
                     let written = import.record.written.max(self.now());
-                    import.replacement = Some(Record::new(
+                    import.pending_tombstone = Some(Record::new(
                         &import.key,
                         import.record.version.expiry(),
                         written,
@@ -271,7 +271,7 @@ impl Coordinator {
             }
         }
 
-        if let Some(replacement) = import.replacement.clone() {
+        if let Some(replacement) = import.pending_tombstone.clone() {
             let placement = ring.placement(ring.token(&import.key).slot());
             let machine =
                 WriteMachine::write_back(Arc::clone(placement), Level::Quorum, &replacement, &[]);
@@ -363,7 +363,7 @@ impl Coordinator {
                     ImportState::Waiting => {}
                     ImportState::Decided(verdict) => return Ok(ImportOutcome::Done(verdict)),
                     ImportState::Refused(refusal) => return Ok(ImportOutcome::Refused(refusal)),
-                    ImportState::Differs => return Ok(ImportOutcome::Differs),
+                    ImportState::ValueConflict => return Ok(ImportOutcome::ValueConflict),
                     ImportState::Failed if machine.failed_only_from_full_disks() => {
                         return Err(import_failure(&machine, FailureKind::DiskFull));
                     }
@@ -380,10 +380,12 @@ impl Coordinator {
                         machine.on_hint(from, target, &reply, &reachability)
                     }
                     RequestEvent::Reply(tag, reply) => {
-                        machine.on_write(tag.from(), &reply, &reachability)
+                        machine.on_write(tag.replying_node(), &reply, &reachability)
                     }
-                    RequestEvent::Silence(silent) => machine.on_silence(&silent, &reachability),
-                    RequestEvent::Deadline => {
+                    RequestEvent::NodesTimedOut(silent) => {
+                        machine.on_silence(&silent, &reachability)
+                    }
+                    RequestEvent::DeadlinePassed => {
                         return Err(import_failure(&machine, FailureKind::TimedOut));
                     }
                 };

@@ -24,7 +24,7 @@ pub(super) enum RequestTag {
     Hint {
         from: NodeNum,
         target: NodeNum,
-        counted: bool,
+        counts_toward_quorum: bool,
         round: u8,
     },
 }
@@ -44,9 +44,12 @@ impl RequestTag {
         match self {
             RequestTag::Query { from } => pack(Self::QUERY, 0, 0, from),
             RequestTag::Write { from, round } => pack(Self::WRITE, round, 0, from),
-            RequestTag::Hint { from, target, counted, round } => {
-                pack(if counted { Self::COUNTED_HINT } else { Self::HINT }, round, target.0, from)
-            }
+            RequestTag::Hint { from, target, counts_toward_quorum, round } => pack(
+                if counts_toward_quorum { Self::COUNTED_HINT } else { Self::HINT },
+                round,
+                target.0,
+                from,
+            ),
         }
     }
 
@@ -57,11 +60,16 @@ impl RequestTag {
         match tag >> 40 {
             Self::QUERY => RequestTag::Query { from },
             Self::WRITE => RequestTag::Write { from, round },
-            kind => RequestTag::Hint { from, target, counted: kind == Self::COUNTED_HINT, round },
+            kind => RequestTag::Hint {
+                from,
+                target,
+                counts_toward_quorum: kind == Self::COUNTED_HINT,
+                round,
+            },
         }
     }
 
-    pub(super) fn from(self) -> NodeNum {
+    pub(super) fn replying_node(self) -> NodeNum {
         match self {
             RequestTag::Query { from }
             | RequestTag::Write { from, .. }
@@ -70,7 +78,7 @@ impl RequestTag {
     }
 
     /// The home replica that a hint is for; `None` for other requests.
-    pub(super) fn target(self) -> Option<NodeNum> {
+    pub(super) fn hint_target(self) -> Option<NodeNum> {
         if let RequestTag::Hint { target, .. } = self { Some(target) } else { None }
     }
 }
@@ -79,8 +87,8 @@ impl RequestTag {
 pub(super) enum RequestEvent {
     Reply(RequestTag, ReplicaResult),
     /// Requests to these nodes have timed out. Each node is reported once.
-    Silence(SmallVec<[NodeNum; 4]>),
-    Deadline,
+    NodesTimedOut(SmallVec<[NodeNum; 4]>),
+    DeadlinePassed,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -125,25 +133,25 @@ impl RequestsInFlight {
         match tagged_reply.filter(|(_, reply)| reply.is_ok() || now < deadline) {
             Some((tag, reply)) => {
                 let tag = RequestTag::unpack(tag);
-                if let Some(round_trip) = self.on_reply(tag.from(), now)
+                if let Some(round_trip) = self.on_reply(tag.replying_node(), now)
                     && reply.is_ok()
                 {
-                    health.on_reply(tag.from(), round_trip);
+                    health.on_reply(tag.replying_node(), round_trip);
                 }
                 RequestEvent::Reply(tag, reply)
             }
             None if now >= deadline => {
-                if let Some(round) = inbox.round() {
+                if let Some(round) = inbox.round_recorder() {
                     round.recorder().record_note("deadline", "the request timed out");
                 }
-                RequestEvent::Deadline
+                RequestEvent::DeadlinePassed
             }
             None => {
                 let silent = self.take_timeouts(now);
                 for node in &silent {
                     health.on_timeout(*node);
                 }
-                if let Some(round) = inbox.round() {
+                if let Some(round) = inbox.round_recorder() {
                     for node in &silent {
                         round.recorder().record_peer_step(
                             TraceStepKind::Silence,
@@ -153,7 +161,7 @@ impl RequestsInFlight {
                         );
                     }
                 }
-                RequestEvent::Silence(silent)
+                RequestEvent::NodesTimedOut(silent)
             }
         }
     }
@@ -192,8 +200,8 @@ mod tests {
         for tag in [
             RequestTag::Query { from: a },
             RequestTag::Write { from: b, round: 1 },
-            RequestTag::Hint { from: a, target: b, counted: true, round: 2 },
-            RequestTag::Hint { from: b, target: a, counted: false, round: 255 },
+            RequestTag::Hint { from: a, target: b, counts_toward_quorum: true, round: 2 },
+            RequestTag::Hint { from: b, target: a, counts_toward_quorum: false, round: 255 },
         ] {
             assert_eq!(RequestTag::unpack(tag.pack()), tag);
         }

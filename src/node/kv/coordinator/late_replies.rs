@@ -158,7 +158,7 @@ impl LateReplies {
         while let Some((tag, reply)) = write.inbox.try_next() {
             let tag = RequestTag::unpack(tag);
             if reply.is_ok() {
-                self.parts.health.on_untimed_reply(tag.from());
+                self.parts.health.on_untimed_reply(tag.replying_node());
             }
             write.on_reply(tag, &reply, &|_| Reachability::Disconnected);
         }

@@ -51,7 +51,7 @@ pub struct Coordinator {
     metrics: Metrics,
     recent_values: RecentValues,
     pub(crate) backpressure: Backpressure,
-    requests: AtomicU64,
+    request_count: AtomicU64,
 }
 
 impl Coordinator {
@@ -62,7 +62,7 @@ impl Coordinator {
             metrics: Metrics::new(),
             recent_values: RecentValues::new(parts.options.memory.range_bytes),
             backpressure: Backpressure::new(),
-            requests: AtomicU64::new(0),
+            request_count: AtomicU64::new(0),
         })
     }
 
@@ -75,13 +75,13 @@ impl Coordinator {
 
     /// Counts a new client operation and returns its start time.
     pub(crate) fn begin_operation(&self) -> Instant {
-        self.requests.fetch_add(1, Ordering::Relaxed);
+        self.request_count.fetch_add(1, Ordering::Relaxed);
         Instant::now()
     }
 
     /// Returns how many client operations this node has begun since it started.
     pub fn request_count(&self) -> u64 {
-        self.requests.load(Ordering::Relaxed)
+        self.request_count.load(Ordering::Relaxed)
     }
 
     /// Returns the latency histogram of all client operations since the node started, using the
@@ -105,7 +105,7 @@ impl Coordinator {
         reply_to: ReplyTo,
     ) {
         let deadline = Some(deadline);
-        let trace = trace::current();
+        let trace = trace::current_trace();
         self.parts.peers.send(to, ReplicaCall { epoch, request, deadline, kind, trace }, reply_to);
     }
 }

@@ -18,7 +18,7 @@ use crate::kv::request::{Failure, FailureKind, Put};
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct PriorVersions {
     /// The greatest version that any replica has stored or purged.
-    pub(super) newest: Version,
+    pub(super) newest_version: Version,
     /// Whether a replica had a live value.
     pub(super) has_live_value: bool,
 }
@@ -88,7 +88,7 @@ impl Coordinator {
                 QuorumState::Waiting => {}
             }
 
-            let Some((from, result)) = round.next().await else {
+            let Some((from, result)) = round.next_reply().await else {
                 return Err(failure(&replies, FailureKind::TimedOut));
             };
             round.trace_whether_counted(from, &result, placement);
@@ -107,9 +107,9 @@ impl Coordinator {
 fn merge_replies(replies: &Replies<PriorVersion>) -> PriorVersions {
     let mut prior = PriorVersions::default();
     for (_, (summary, floor)) in replies.received() {
-        prior.newest = prior.newest.max(floor.version);
+        prior.newest_version = prior.newest_version.max(floor.version);
         if let Some(summary) = summary {
-            prior.newest = prior.newest.max(summary.version);
+            prior.newest_version = prior.newest_version.max(summary.version);
             prior.has_live_value |= summary.live;
         }
     }

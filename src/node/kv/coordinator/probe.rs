@@ -90,7 +90,7 @@ impl Coordinator {
             if count == enough {
                 break;
             }
-            let Some((_, reply)) = replies.next().await else { break };
+            let Some((_, reply)) = replies.next_reply().await else { break };
             count += usize::from(reply.is_ok());
         }
         count

@@ -111,10 +111,10 @@ impl Coordinator {
     fn new_read(&self, get: &Get, ring: &Ring) -> ActiveRead {
         let placement = Arc::clone(ring.placement(ring.token(&get.key).slot()));
         let now = self.parts.clock.median_time().earlier;
-        let wants_copies = get.purpose == ReadPurpose::Copies;
+        let wants_copies = get.purpose == ReadPurpose::CompareCopies;
         let cached = match get.purpose {
             ReadPurpose::Range => self.recent_values.get(&get.key),
-            ReadPurpose::Value | ReadPurpose::Copies => None,
+            ReadPurpose::Value | ReadPurpose::CompareCopies => None,
         };
 
         ActiveRead {
@@ -157,15 +157,17 @@ impl Coordinator {
                     return ReadOutcome::NewerTopology(topology);
                 }
                 RequestEvent::Reply(tag, reply) => {
-                    let requests = read.machine.on_reply(tag.from(), reply, &reachability);
+                    let requests = read.machine.on_reply(tag.replying_node(), reply, &reachability);
                     steps::record_read_quorum(&read.inbox, &read.machine, tag);
                     requests
                 }
-                RequestEvent::Silence(silent) => read.machine.on_silence(&silent, &reachability),
-                RequestEvent::Deadline if read.machine.on_deadline() == QuorumState::Met => {
+                RequestEvent::NodesTimedOut(silent) => {
+                    read.machine.on_silence(&silent, &reachability)
+                }
+                RequestEvent::DeadlinePassed if read.machine.on_deadline() == QuorumState::Met => {
                     return ReadOutcome::Finished(QuorumState::Met);
                 }
-                RequestEvent::Deadline => return ReadOutcome::TimedOut,
+                RequestEvent::DeadlinePassed => return ReadOutcome::TimedOut,
             };
             self.send_reads(read, &mut in_flight, requests);
         }

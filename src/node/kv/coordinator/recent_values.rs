@@ -20,19 +20,19 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Debug)]
 pub(super) struct RecentValues {
-    values: Arc<Mutex<Values>>,
+    values: Arc<Mutex<CachedValues>>,
     bytes_max: usize,
 }
 
 #[derive(Debug, Default)]
-struct Values {
+struct CachedValues {
     /// Ordered from least to most recently read.
-    entries: VecDeque<Entry>,
+    entries: VecDeque<CachedValue>,
     has_eviction_task: bool,
 }
 
 #[derive(Debug)]
-struct Entry {
+struct CachedValue {
     key: Key,
     record: Record,
     read_at: Instant,
@@ -58,7 +58,8 @@ impl RecentValues {
         else {
             return;
         };
-        let entry = Entry { key: key.clone(), record: record.clone(), read_at: Instant::now() };
+        let entry =
+            CachedValue { key: key.clone(), record: record.clone(), read_at: Instant::now() };
         values.entries.push_back(entry);
 
         let mut bytes: usize = values.entries.iter().map(|e| e.record.content_bytes()).sum();
@@ -76,7 +77,7 @@ impl RecentValues {
 }
 
 /// Periodically evicts idle values, until the cache is empty.
-async fn evict_idle(values: Arc<Mutex<Values>>) {
+async fn evict_idle(values: Arc<Mutex<CachedValues>>) {
     loop {
         sleep(IDLE_TIMEOUT).await;
 

@@ -18,7 +18,7 @@ use crate::trace::{self, Recorder};
 impl Coordinator {
     /// Records the start of a round that is sent to `to` and needs a majority of home replicas.
     pub(crate) fn trace_majority(&self, label: &str, placement: &Placement, to: &[NodeNum]) {
-        let Some(recorder) = trace::recorder() else { return };
+        let Some(recorder) = trace::current_recorder() else { return };
         recorder.record_note(label, &describe_quorum(placement, Level::Linearizable));
         self.trace_skipped(&recorder, placement, to, &[]);
     }
@@ -29,7 +29,7 @@ impl Coordinator {
         machine: &ReadMachine,
         requests: &[ReadToSend],
     ) {
-        let Some(round) = inbox.round() else { return };
+        let Some(round) = inbox.round_recorder() else { return };
         let to: Vec<NodeNum> = requests.iter().map(|outgoing| outgoing.to).collect();
         round
             .recorder()
@@ -43,7 +43,7 @@ impl Coordinator {
         machine: &WriteMachine,
         requests: &[WriteToSend],
     ) {
-        let Some(round) = inbox.round() else { return };
+        let Some(round) = inbox.round_recorder() else { return };
         let recipient = |outgoing: &WriteToSend| match outgoing {
             WriteToSend::Write { to } | WriteToSend::Hint { to, .. } => *to,
         };
@@ -84,9 +84,9 @@ impl Coordinator {
 /// Records whether a read's reply counts toward the quorum. Call this after passing the reply to
 /// the state machine.
 pub(super) fn record_read_quorum(inbox: &ReplyInbox, machine: &ReadMachine, tag: RequestTag) {
-    let Some(round) = inbox.round() else { return };
+    let Some(round) = inbox.round_recorder() else { return };
     let copies = machine.copies();
-    if copies.iter().any(|(node, _)| *node == tag.from()) {
+    if copies.iter().any(|(node, _)| *node == tag.replying_node()) {
         let needed = machine.placement().replies_needed(machine.level());
         round.mark_counted(tag.pack(), copies.len(), needed, machine.state() == QuorumState::Met);
     } else {
@@ -102,10 +102,12 @@ pub(super) fn record_write_quorum(
     tag: RequestTag,
     reply: &ReplicaResult,
 ) {
-    let Some(round) = inbox.round() else { return };
+    let Some(round) = inbox.round_recorder() else { return };
     let counts = match tag {
-        RequestTag::Hint { counted, .. } => counted && matches!(reply, Ok(ReplicaReply::Hinted)),
-        _ => machine.acked().any(|node| node == tag.from()),
+        RequestTag::Hint { counts_toward_quorum, .. } => {
+            counts_toward_quorum && matches!(reply, Ok(ReplicaReply::Hinted))
+        }
+        _ => machine.acked().any(|node| node == tag.replying_node()),
     };
 
     if counts {
@@ -123,7 +125,7 @@ pub(super) fn record_write_quorum(
 
 /// Records why a read has to write `record` back before it returns.
 pub(super) fn record_write_back(inbox: &ReplyInbox, machine: &ReadMachine, record: &Record) {
-    let Some(round) = inbox.round() else { return };
+    let Some(round) = inbox.round_recorder() else { return };
     if machine.record().is_none_or(|found| found.version != record.version) {
         round
             .recorder()
@@ -145,7 +147,7 @@ pub(super) fn record_write_back(inbox: &ReplyInbox, machine: &ReadMachine, recor
 
 /// Records that a write is being retried with a new timestamp.
 pub(super) fn record_restamp(inbox: &ReplyInbox) {
-    if let Some(round) = inbox.round() {
+    if let Some(round) = inbox.round_recorder() {
         round.recorder().record_note(
             "restamp",
             "a replica has a newer version; retrying with a later timestamp",

@@ -95,7 +95,7 @@ impl Coordinator {
         }
         let version = self
             .parts
-            .new_version(&ring, prior.newest.hlc, put.deadline)
+            .new_version(&ring, prior.newest_version.hlc, put.deadline)
             .await
             .map_err(not_applied)?;
 
@@ -116,7 +116,7 @@ impl Coordinator {
             deadline: put.deadline,
             inbox: ReplyInbox::for_current_request(),
             round: 0,
-            trace: trace::current(),
+            trace: trace::current_trace(),
         });
         if trace::is_logging_enabled() {
             debug_log::write_started(
@@ -234,7 +234,7 @@ impl Coordinator {
             deadline,
             inbox: ReplyInbox::for_current_request(),
             round: 0,
-            trace: trace::current(),
+            trace: trace::current_trace(),
         };
         let mut write = self.late_replies.track(write);
 
@@ -274,8 +274,10 @@ impl Coordinator {
                     return WriteOutcome::NewerTopology(topology);
                 }
                 RequestEvent::Reply(tag, reply) => write.on_reply(tag, &reply, &reachability),
-                RequestEvent::Silence(silent) => write.machine.on_silence(&silent, &reachability),
-                RequestEvent::Deadline => return WriteOutcome::TimedOut,
+                RequestEvent::NodesTimedOut(silent) => {
+                    write.machine.on_silence(&silent, &reachability)
+                }
+                RequestEvent::DeadlinePassed => return WriteOutcome::TimedOut,
             };
             self.send_write(write, &mut in_flight, requests);
         }

@@ -20,7 +20,7 @@ use crate::kv::request::{ConditionalPut, Failure, FailureKind, NewContent, Put};
 use crate::shared::backoff::Backoff;
 
 const RETRY_BACKOFF: Backoff =
-    Backoff { first: Duration::from_millis(50), max: Duration::from_secs(1) };
+    Backoff { initial_delay: Duration::from_millis(50), max_delay: Duration::from_secs(1) };
 
 /// How long after its bootstrap a cluster counts as new, in seconds.
 const NEW_CLUSTER_AGE_S: u64 = 24 * 60 * 60;
@@ -124,8 +124,8 @@ impl Node {
                 }
                 _ => None,
             }),
-            ImportOutcome::Replaced => LineResult::Replaced,
-            ImportOutcome::Differs => LineResult::Refused(LineRefusal::ValueConflict),
+            ImportOutcome::ReplacedValue => LineResult::Replaced,
+            ImportOutcome::ValueConflict => LineResult::Refused(LineRefusal::ValueConflict),
             // This node issued the version itself, so the problem is clock skew rather than bad
             // input.
             ImportOutcome::Refused(Refusal::ClockSkew { .. })
@@ -156,7 +156,7 @@ impl Node {
         match self.put_if(put).await {
             Ok(_) => Ok(LineResult::Stored),
             Err(failure) if failure.kind == FailureKind::ConditionFailed => {
-                Ok(LineResult::Older(Some(SkipReason::Changed)))
+                Ok(LineResult::Older(Some(SkipReason::ValueChanged)))
             }
             Err(failure) => Err(failure),
         }

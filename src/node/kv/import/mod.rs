@@ -102,6 +102,7 @@ pub enum LineResult {
 /// Why a well-formed line is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LineRefusal {
+    /// The line's version is further in the future than the allowed clock skew.
     #[error(
         "its version is {ahead_ms} ms ahead of the clock, which is more than CLOCK_SKEW_MAX; \
          import it into a new cluster, or with restamp=true"
@@ -193,7 +194,7 @@ async fn write_lines<'a, E>(
     let mut in_flight = LinesInFlight {
         write_line,
         futures: FuturesUnordered::new(),
-        waiting: BTreeMap::new(),
+        queued_by_key: BTreeMap::new(),
         line_count: 0,
         bytes: 0,
     };
@@ -248,7 +249,7 @@ struct LinesInFlight<'a, W> {
     write_line: W,
     futures: FuturesUnordered<BoxFuture<'a, FinishedLine>>,
     /// For each key with a line in progress, the lines that are queued behind it.
-    waiting: BTreeMap<Key, VecDeque<ImportLine>>,
+    queued_by_key: BTreeMap<Key, VecDeque<ImportLine>>,
     line_count: usize,
     bytes: usize,
 }
@@ -264,10 +265,10 @@ impl<'a, W: Fn(ImportLine) -> BoxFuture<'a, FinishedLine>> LinesInFlight<'a, W> 
         self.line_count += 1;
         self.bytes += line.bytes();
 
-        match self.waiting.get_mut(&line.key) {
+        match self.queued_by_key.get_mut(&line.key) {
             Some(waiting) => waiting.push_back(line),
             None => {
-                self.waiting.insert(line.key.clone(), VecDeque::new());
+                self.queued_by_key.insert(line.key.clone(), VecDeque::new());
                 self.futures.push((self.write_line)(line));
             }
         }
@@ -279,11 +280,11 @@ impl<'a, W: Fn(ImportLine) -> BoxFuture<'a, FinishedLine>> LinesInFlight<'a, W> 
         self.bytes -= line.bytes();
 
         if start_next
-            && let Some(next) = self.waiting.get_mut(&line.key).and_then(VecDeque::pop_front)
+            && let Some(next) = self.queued_by_key.get_mut(&line.key).and_then(VecDeque::pop_front)
         {
             self.futures.push((self.write_line)(next));
         } else {
-            self.waiting.remove(&line.key);
+            self.queued_by_key.remove(&line.key);
         }
     }
 }

@@ -84,7 +84,7 @@ impl Replica {
     /// the node stops.
     pub(crate) async fn run_redelivery(self: Arc<Self>, consensus: Arc<TopologyConsensus>) {
         loop {
-            let waiting = self.epoch_wait.next().await;
+            let waiting = self.epoch_wait.next_requests().await;
             let Some((newest, _)) = waiting.iter().max_by_key(|(_, delivery)| delivery.call.epoch)
             else {
                 continue;
@@ -117,7 +117,7 @@ impl Replica {
         let is_member = ring.topology().member(from).is_some();
         let now = self.parts.clock.read();
         let latest_ms = now.latest.ms();
-        let validator = RequestValidator { replica: self, ring: &ring, from, latest_ms };
+        let validator = RequestValidator { replica: self, ring: &ring, sender: from, latest_ms };
         let should_log = trace::is_logging_enabled();
 
         let mut submissions = Submissions::with_capacity(batch.len());
@@ -182,7 +182,7 @@ fn refuse_all(batch: Deliveries, refusal: Refusal) {
 struct RequestValidator<'a> {
     replica: &'a Replica,
     ring: &'a Ring,
-    from: NodeNum,
+    sender: NodeNum,
     /// The current time on this node's hybrid clock. Incoming timestamps are checked against this
     /// instead of the wall clock, so that existing records remain valid if the wall clock is set
     /// back.
@@ -194,7 +194,7 @@ impl RequestValidator<'_> {
     /// rejected.
     fn check(&self, request: &ReplicaRequest) -> Result<(Token, Hlc), Refusal> {
         let token = self.ring.token(request.key());
-        if !self.serves(request, token) {
+        if !self.is_responsible_for(request, token) {
             return Err(Refusal::NotMember);
         }
         if self.replica.parts.missed_slots(self.ring.topology()).contains(token.slot()) {
@@ -224,7 +224,7 @@ impl RequestValidator<'_> {
     }
 
     /// Whether the ring makes this node responsible for the request.
-    fn serves(&self, request: &ReplicaRequest, token: Token) -> bool {
+    fn is_responsible_for(&self, request: &ReplicaRequest, token: Token) -> bool {
         let me = self.replica.parts.me;
         let placement = self.ring.placement(token.slot());
         let is_home = placement.is_home(me);
@@ -265,7 +265,7 @@ impl RequestValidator<'_> {
         }
 
         let timestamp = self.check_timestamp(record.version.hlc.max(record.written))?;
-        if self.from != self.replica.parts.me && !record.is_intact(key) {
+        if self.sender != self.replica.parts.me && !record.is_intact(key) {
             return Err(Refusal::Corrupt);
         }
         Ok(timestamp)

@@ -71,7 +71,7 @@ struct GossipState {
 }
 
 impl GossipState {
-    fn schedule(&mut self, deadline: Instant, timer: Timer) {
+    fn schedule_timer(&mut self, deadline: Instant, timer: Timer) {
         self.timer_count += 1;
         self.timers.insert((deadline, self.timer_count), timer);
     }
@@ -109,7 +109,7 @@ pub struct Gossip {
     packets_sent: Counter,
     packets_received: Counter,
     packets_rejected: Counter,
-    renewals: Counter,
+    identity_renewals: Counter,
 }
 
 impl Gossip {
@@ -153,7 +153,7 @@ impl Gossip {
             packets_sent: packets("sent"),
             packets_received: packets("received"),
             packets_rejected: metrics::counter(GOSSIP_REJECTED, &[]),
-            renewals: metrics::counter(GOSSIP_RENEWALS, &[]),
+            identity_renewals: metrics::counter(GOSSIP_RENEWALS, &[]),
         })
     }
 
@@ -211,7 +211,7 @@ impl Gossip {
         let now = Instant::now();
         let has_new_timers = !effects.timers.is_empty();
         for (delay, timer) in effects.timers {
-            machine.schedule(now + delay, timer);
+            machine.schedule_timer(now + delay, timer);
         }
 
         if !effects.changes.is_empty() {
@@ -227,7 +227,7 @@ impl Gossip {
             log::debug!("rejected a gossip packet: {reason}");
         }
         if effects.renewed {
-            self.renewals.increment(1);
+            self.identity_renewals.increment(1);
             log::info!("{} was reported as down; announcing that it is alive", self.identity.node);
         }
         if has_new_timers {

@@ -269,8 +269,13 @@ impl AntiEntropy {
             let _permit = self.comparison_permits.acquire().await;
             self.check_ready(peer)?;
             let defaults = RoundTask::new(peer, progress);
-            let task =
-                RoundTask { depth, repair: false, include_unhashed: true, chunks, ..defaults };
+            let task = RoundTask {
+                depth,
+                should_repair: false,
+                include_unhashed: true,
+                chunks,
+                ..defaults
+            };
             self.run_round(&task).await
         };
         progress.unless_aborted(comparison).await.unwrap_or(Err(RoundError::Aborted))
@@ -419,7 +424,7 @@ struct Metrics {
     rounds_repaired: Counter,
     rounds_failed: Counter,
     records_sent: Counter,
-    received: Counter,
+    records_received: Counter,
     last_success: Gauge,
     last_scrub: Gauge,
 }
@@ -433,7 +438,7 @@ impl Metrics {
             rounds_repaired: rounds("repaired"),
             rounds_failed: rounds("failed"),
             records_sent: keys("sent"),
-            received: keys("received"),
+            records_received: keys("received"),
             last_success: metrics::gauge(ROUND_LAST_SUCCESS, &[]),
             last_scrub: metrics::gauge(SCRUB_LAST_SUCCESS, &[]),
         }

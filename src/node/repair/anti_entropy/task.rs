@@ -11,7 +11,7 @@ pub(super) struct RoundTask<'a> {
     pub(super) peer: NodeNum,
     pub(super) depth: CompareDepth,
     /// Whether to copy the records that differ, rather than just list their keys.
-    pub(super) repair: bool,
+    pub(super) should_repair: bool,
     /// Whether to include slots whose hashes are being recomputed after a crash. Such slots have to
     /// be compared record by record.
     pub(super) include_unhashed: bool,
@@ -32,7 +32,7 @@ impl<'a> RoundTask<'a> {
         Self {
             peer,
             depth: CompareDepth::Keys,
-            repair: true,
+            should_repair: true,
             include_unhashed: false,
             chunks: &[],
             purge_scope: None,

@@ -9,7 +9,8 @@ use super::RoundError;
 use crate::shared::backoff::Backoff;
 
 /// The first delay before an overloaded replica is retried. It doubles with each retry.
-const RETRY_BACKOFF: Backoff = Backoff { first: Duration::from_millis(50), max: Duration::MAX };
+const RETRY_BACKOFF: Backoff =
+    Backoff { initial_delay: Duration::from_millis(50), max_delay: Duration::MAX };
 /// With this many retries, the delays add up to about 13 seconds.
 const RETRIES_MAX: u32 = 8;
 

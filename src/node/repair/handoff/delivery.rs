@@ -32,28 +32,30 @@ type HintCursor = Option<(Slot, Key)>;
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct DeliveryResult {
     /// Hints delivered to the target.
-    pub(super) delivered: u64,
+    pub(super) delivered_hints: u64,
     /// Hints delivered to a majority of the home replicas instead of the target.
-    pub(super) rerouted: u64,
+    pub(super) rerouted_hints: u64,
     /// Hints that remain on this node, because they were rejected or too few replicas stored them.
-    pub(super) undelivered: u64,
+    pub(super) undelivered_hints: u64,
     /// Whether a replica stopped accepting writes, or the local store failed.
-    pub(super) interrupted: bool,
+    pub(super) was_interrupted: bool,
     /// Whether a slot was skipped because its hints must be rerouted to replicas that are
     /// unreachable.
-    pub(super) blocked: bool,
+    pub(super) has_blocked_slot: bool,
 }
 
 impl DeliveryResult {
     /// Whether this delivery made progress without errors, in which case the next delivery can
     /// start without a delay.
     pub(super) fn can_continue(&self) -> bool {
-        self.delivered + self.rerouted > 0 && self.undelivered == 0 && !self.interrupted
+        self.delivered_hints + self.rerouted_hints > 0
+            && self.undelivered_hints == 0
+            && !self.was_interrupted
     }
 
     /// Whether this delivery sent every hint that can currently be rerouted.
     pub(super) fn is_full_sweep(&self) -> bool {
-        self.undelivered == 0 && !self.interrupted && !self.blocked
+        self.undelivered_hints == 0 && !self.was_interrupted && !self.has_blocked_slot
     }
 }
 
@@ -79,7 +81,7 @@ struct SentHint {
     hint: Hint,
     route: HintRoute,
     /// The replicas that have the hint on disk.
-    acked: WriteSet,
+    acked_by: WriteSet,
 }
 
 impl<'a> HintDelivery<'a> {
@@ -145,7 +147,7 @@ impl<'a> HintDelivery<'a> {
     fn route(&mut self, slot: Slot) -> HintRoute {
         match route(&self.ring, self.parts.me, self.target, slot, |node| self.can_reach(node)) {
             HintRoute::Blocked if !self.ring.placement(slot).remains_home(self.target) => {
-                self.result.blocked = true;
+                self.result.has_blocked_slot = true;
                 HintRoute::Blocked
             }
             route => route,
@@ -183,7 +185,7 @@ impl<'a> HintDelivery<'a> {
                 self.parts.peers.send(node, call, replies.reply_to(tag));
                 request_count += 1;
             }
-            hints.push(SentHint { hint, route, acked: WriteSet::new() });
+            hints.push(SentHint { hint, route, acked_by: WriteSet::new() });
         }
 
         SentPage { hints, request_count, replies }
@@ -216,7 +218,7 @@ impl<'a> HintDelivery<'a> {
             match classify_reply(&reply) {
                 HintWriteResult::Delivered => {
                     if let Some(sent) = hints.get_mut((tag >> 16) as usize) {
-                        sent.acked.push(node);
+                        sent.acked_by.push(node);
                     }
                 }
                 HintWriteResult::Rejected => {}
@@ -224,11 +226,11 @@ impl<'a> HintDelivery<'a> {
                     if reply == Ok(ReplicaReply::Refused(Refusal::DiskFull)) =>
                 {
                     self.full_replicas.insert(node);
-                    self.result.interrupted = true;
+                    self.result.was_interrupted = true;
                 }
                 HintWriteResult::Unavailable => {
                     self.unavailable_replicas.insert(node);
-                    self.result.interrupted = true;
+                    self.result.was_interrupted = true;
                 }
             }
         }
@@ -238,15 +240,17 @@ impl<'a> HintDelivery<'a> {
         let mut delivered = Vec::with_capacity(hints.len());
         let mut direct = 0;
         let mut rerouted = 0;
-        for SentHint { hint, route, acked } in hints {
+        for SentHint { hint, route, acked_by } in hints {
             let placement = self.ring.placement(hint.slot);
             match route {
-                HintRoute::Direct if !acked.is_empty() => direct += 1,
-                HintRoute::Rerouted if placement.meets(Level::Quorum, |n| acked.contains(&n)) => {
+                HintRoute::Direct if !acked_by.is_empty() => direct += 1,
+                HintRoute::Rerouted
+                    if placement.meets(Level::Quorum, |n| acked_by.contains(&n)) =>
+                {
                     rerouted += 1;
                 }
                 HintRoute::Direct | HintRoute::Rerouted => {
-                    self.result.undelivered += 1;
+                    self.result.undelivered_hints += 1;
                     continue;
                 }
                 HintRoute::Blocked => continue,
@@ -257,8 +261,8 @@ impl<'a> HintDelivery<'a> {
         // 3. Delete by version, so that a newer hint for the same key survives.
         if !delivered.is_empty() {
             self.parts.store.delete_delivered_hints(delivered).await?;
-            self.result.delivered += direct;
-            self.result.rerouted += rerouted;
+            self.result.delivered_hints += direct;
+            self.result.rerouted_hints += rerouted;
         }
         Ok(())
     }

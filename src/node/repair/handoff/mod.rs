@@ -72,7 +72,7 @@ pub struct Handoff {
 #[derive(Default)]
 struct LastSweeps {
     epoch: Epoch,
-    targets: BTreeMap<NodeNum, Instant>,
+    by_target: BTreeMap<NodeNum, Instant>,
 }
 
 type RunningDeliveries = FuturesUnordered<BoxFuture<'static, (NodeNum, Epoch, DeliveryResult)>>;
@@ -103,7 +103,7 @@ impl Handoff {
                 biased;
                 Some((target, epoch, result)) = running.next(), if !running.is_empty() => {
                     if result.is_full_sweep() && epoch == last_sweeps.epoch {
-                        last_sweeps.targets.insert(target, Instant::now());
+                        last_sweeps.by_target.insert(target, Instant::now());
                     }
                     let can_continue = result.can_continue();
                     schedule.on_delivery_finished(target, can_continue, self.now_ms(), self.parts.entropy.u64());
@@ -140,9 +140,9 @@ impl Handoff {
         let Some(ring) = self.parts.routing.ring() else { return };
 
         let now = Instant::now();
-        last_sweeps.targets.retain(|_, at| now < *at + REROUTE_INTERVAL);
+        last_sweeps.by_target.retain(|_, at| now < *at + REROUTE_INTERVAL);
         if last_sweeps.epoch != ring.epoch() {
-            *last_sweeps = LastSweeps { epoch: ring.epoch(), targets: BTreeMap::new() };
+            *last_sweeps = LastSweeps { epoch: ring.epoch(), by_target: BTreeMap::new() };
             schedule.reset_backoffs();
         }
 
@@ -170,7 +170,7 @@ impl Handoff {
 
         if is_member && self.parts.health.is_reachable(target) {
             HintRoute::Direct
-        } else if is_leaving || !is_member || !last_sweeps.targets.contains_key(&target) {
+        } else if is_leaving || !is_member || !last_sweeps.by_target.contains_key(&target) {
             HintRoute::Rerouted
         } else {
             HintRoute::Blocked
@@ -182,18 +182,18 @@ impl Handoff {
         let mut delivery = HintDelivery::new(&self.parts, ring, target, route == HintRoute::Direct);
         if let Err(error) = delivery.deliver_pages(HINTS_PER_PAGE).await {
             log::warn!(%target, %error, "cannot read or delete hints");
-            delivery.result.interrupted = true;
+            delivery.result.was_interrupted = true;
         }
 
         let result = delivery.result;
-        self.hints_delivered.increment(result.delivered + result.rerouted);
-        if result.delivered > 0 {
-            let hints = pluralize(result.delivered, "hint");
+        self.hints_delivered.increment(result.delivered_hints + result.rerouted_hints);
+        if result.delivered_hints > 0 {
+            let hints = pluralize(result.delivered_hints, "hint");
             tracing::debug!(target: "a3::events", "{hints} delivered to {target}");
             self.record_event(format!("delivered {hints} to {target}"));
         }
-        if result.rerouted > 0 {
-            let hints = pluralize(result.rerouted, "hint");
+        if result.rerouted_hints > 0 {
+            let hints = pluralize(result.rerouted_hints, "hint");
             tracing::debug!(
                 target: "a3::events",
                 "{hints} for {target} delivered to other home replicas"
@@ -243,21 +243,21 @@ impl Handoff {
 /// The hint gauges. A target keeps its gauges, at zero, after its last hint is gone.
 #[derive(Debug, Default)]
 struct Metrics {
-    targets: BTreeMap<NodeNum, (Gauge, Gauge)>,
+    gauges_by_target: BTreeMap<NodeNum, (Gauge, Gauge)>,
     oldest_age: Option<Gauge>,
 }
 
 impl Metrics {
     fn update(&mut self, totals: &[(NodeNum, HintTotals)], wall_ms: u64) {
         for (target, _) in totals {
-            self.targets.entry(*target).or_insert_with(|| {
+            self.gauges_by_target.entry(*target).or_insert_with(|| {
                 let name = target.to_string();
                 let label = [("target", name.as_str())];
                 (metrics::gauge(HINTS_PENDING, &label), metrics::gauge(HINTS_BYTES, &label))
             });
         }
 
-        for (target, (pending, bytes)) in &self.targets {
+        for (target, (pending, bytes)) in &self.gauges_by_target {
             let hints = totals
                 .iter()
                 .find(|(t, _)| t == target)

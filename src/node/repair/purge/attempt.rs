@@ -35,7 +35,7 @@ struct Attempt<'a> {
     purge: &'a Purge,
     ring: &'a Ring,
     /// The slots that have passed every step so far, with their current floors.
-    candidates: FloorsBySlot,
+    candidate_slots: FloorsBySlot,
     blockers: Blockers,
 }
 
@@ -97,7 +97,7 @@ impl Purge {
 
 impl<'a> Attempt<'a> {
     fn new(purge: &'a Purge, ring: &'a Ring) -> Self {
-        Self { purge, ring, candidates: FloorsBySlot::new(), blockers: Blockers::new() }
+        Self { purge, ring, candidate_slots: FloorsBySlot::new(), blockers: Blockers::new() }
     }
 
     /// Surveys the home replicas to find the slots that are due for a new floor. If a slot's
@@ -130,12 +130,12 @@ impl<'a> Attempt<'a> {
 
             match self.purge.complete_floors.lock().next(ring.epoch(), slot, &replies, cutoffs) {
                 PurgeAction::Raise(floor) => {
-                    self.candidates.insert(slot, floor);
+                    self.candidate_slots.insert(slot, floor);
                 }
                 PurgeAction::Complete(floor) => {
                     incomplete_floors.insert(slot, floor);
                 }
-                PurgeAction::Nothing | PurgeAction::Wait => {}
+                PurgeAction::NothingToPurge | PurgeAction::Wait => {}
             }
         }
 
@@ -174,23 +174,23 @@ impl<'a> Attempt<'a> {
     /// Whether the purge can continue. A single unreachable member blocks the whole purge, because
     /// that member could hold hints for any slot.
     fn can_raise_any_floor(&self) -> bool {
-        !self.candidates.is_empty()
+        !self.candidate_slots.is_empty()
             && !self.blockers.keys().any(|node| self.purge.is_unreachable_peer(*node))
     }
 
     /// Makes the replicas reject Paxos ballots up to `cutoff`, and completes any unfinished writes
     /// from those ballots.
     async fn seal_old_ballots(&mut self, cutoff: Hlc) {
-        let unsettled = self.send_seal(self.candidates.clone(), cutoff).await;
+        let unsettled = self.send_seal(self.candidate_slots.clone(), cutoff).await;
         if unsettled.is_empty() {
             return;
         }
 
         let slots_to_recheck = unsettled
             .iter()
-            .filter_map(|(slot, ..)| Some((*slot, *self.candidates.get(slot)?)))
+            .filter_map(|(slot, ..)| Some((*slot, *self.candidate_slots.get(slot)?)))
             .collect();
-        let conditional = &self.purge.conditional;
+        let conditional = &self.purge.conditional_writes;
         let settles = unsettled.into_iter().map(|(_, reporter, key)| async move {
             conditional.settle(reporter, key, Instant::now() + SETTLE_TIMEOUT).await
         });
@@ -200,7 +200,7 @@ impl<'a> Attempt<'a> {
         // majority. Otherwise, a proposer could later find the write on that replica and revive it
         // after the others have raised their floors.
         for (slot, node, _) in self.send_seal(slots_to_recheck, cutoff).await {
-            self.candidates.remove(&slot);
+            self.candidate_slots.remove(&slot);
             self.blockers.insert(node, "it has unfinished conditional writes".to_owned());
         }
     }
@@ -215,7 +215,7 @@ impl<'a> Attempt<'a> {
         let step = |slots: &[Slot]| PurgeStep::Seal { slots: slot_set(slots), up_to: cutoff };
         let mut sealed_slots = slots.clone();
         let replies = self.send_to_homes(&mut sealed_slots, step).await;
-        self.candidates
+        self.candidate_slots
             .retain(|slot, _| sealed_slots.contains_key(slot) || !slots.contains_key(slot));
 
         let mut unsettled = BTreeSet::new();
@@ -227,11 +227,11 @@ impl<'a> Attempt<'a> {
                     // attempt.
                     let reason =
                         "it has too many unfinished conditional writes to complete in one attempt";
-                    self.candidates.remove(&result.slot);
+                    self.candidate_slots.remove(&result.slot);
                     self.blockers.insert(node, reason.to_owned());
                 }
                 if result.damaged {
-                    self.candidates.remove(&result.slot);
+                    self.candidate_slots.remove(&result.slot);
                     self.blockers.insert(node, "one of its registers is damaged".to_owned());
                 }
                 unsettled.extend(result.unsettled.into_iter().map(|key| (result.slot, node, key)));
@@ -243,7 +243,7 @@ impl<'a> Attempt<'a> {
     /// Excludes every slot for which some member may still hold a hint written at or before
     /// `cutoff`.
     async fn skip_slots_with_old_hints(&mut self, cutoff: Hlc) {
-        if self.candidates.is_empty() {
+        if self.candidate_slots.is_empty() {
             return;
         }
 
@@ -255,19 +255,19 @@ impl<'a> Attempt<'a> {
         for (node, reply) in replies {
             match reply {
                 Ok(PurgeReply::Hinted(hinted_slots)) => {
-                    let count_before = self.candidates.len();
-                    self.candidates.retain(|slot, _| !hinted_slots.contains(*slot));
-                    if self.candidates.len() < count_before {
+                    let count_before = self.candidate_slots.len();
+                    self.candidate_slots.retain(|slot, _| !hinted_slots.contains(*slot));
+                    if self.candidate_slots.len() < count_before {
                         self.blockers.insert(node, "it has undelivered hints".to_owned());
                     }
                 }
                 Ok(_) => {
                     self.blockers.insert(node, UNEXPECTED_REPLY.to_owned());
-                    self.candidates.clear();
+                    self.candidate_slots.clear();
                 }
                 Err(reason) => {
                     self.blockers.insert(node, reason);
-                    self.candidates.clear();
+                    self.candidate_slots.clear();
                 }
             }
         }
@@ -276,7 +276,7 @@ impl<'a> Attempt<'a> {
     /// Runs anti-entropy with the other home replicas, and keeps only the candidates whose replicas
     /// end up with the same records up to `cutoff`.
     async fn compare_replicas(&mut self, cutoff: Hlc) {
-        let mut unverified = std::mem::take(&mut self.candidates);
+        let mut unverified = std::mem::take(&mut self.candidate_slots);
 
         // Always run at least two passes. After the first, a peer that was synced early may still
         // lack records that we received from a later peer.
@@ -286,7 +286,7 @@ impl<'a> Attempt<'a> {
 
             let (differing, equal): (FloorsBySlot, FloorsBySlot) =
                 unverified.into_iter().partition(|(slot, _)| differences.contains_key(slot));
-            self.candidates.extend(equal);
+            self.candidate_slots.extend(equal);
             unverified = differing;
             if unverified.is_empty() {
                 return;
@@ -366,7 +366,7 @@ impl<'a> Attempt<'a> {
         let grace_cutoff = self.purge.cutoff_for_age(self.purge.grace_ms());
 
         let mut drops = BTreeMap::new();
-        for (&slot, old_floor) in &self.candidates {
+        for (&slot, old_floor) in &self.candidate_slots {
             let up_to = purge::tombstone_drop_cutoff(old_floor, grace_cutoff);
             match parts.store.max_tombstone_version(slot, up_to).await {
                 Ok(greatest) => {

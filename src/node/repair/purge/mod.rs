@@ -63,7 +63,7 @@ type PeerRecoveryCounts = Follower<BTreeMap<NodeNum, u64>>;
 pub struct Purge {
     parts: NodeParts,
     replica: Arc<Replica>,
-    conditional: Arc<ConditionalWrites>,
+    conditional_writes: Arc<ConditionalWrites>,
     anti_entropy: Arc<AntiEntropy>,
     attempt_lock: AsyncMutex<()>,
     complete_floors: Mutex<ReplicatedFloors>,
@@ -91,7 +91,7 @@ impl Purge {
         Arc::new(Self {
             parts: parts.clone(),
             replica: Arc::clone(replica),
-            conditional: Arc::clone(conditional),
+            conditional_writes: Arc::clone(conditional),
             anti_entropy: Arc::clone(anti_entropy),
             attempt_lock: AsyncMutex::new(()),
             complete_floors: Mutex::default(),

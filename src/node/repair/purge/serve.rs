@@ -67,10 +67,12 @@ impl Purge {
         Ok(match step {
             PurgeStep::Survey { slots } => QueuedStep::Survey(store.survey(slots)),
             PurgeStep::Seal { slots, up_to } => QueuedStep::Seal(store.seal(slots, up_to)),
-            PurgeStep::Hints { up_to } => QueuedStep::Hints(store.slots_with_hints(up_to)),
-            PurgeStep::Raise { floors } => QueuedStep::Raise(store.raise_floors(floors)),
+            PurgeStep::Hints { up_to } => {
+                QueuedStep::FindHintedSlots(store.slots_with_hints(up_to))
+            }
+            PurgeStep::Raise { floors } => QueuedStep::RaiseFloors(store.raise_floors(floors)),
             PurgeStep::Drop { drops } => {
-                QueuedStep::Drop(store.drop_tombstones(drops, self.register_age()))
+                QueuedStep::DropTombstones(store.drop_tombstones(drops, self.register_age()))
             }
             PurgeStep::Status => {
                 return Err(PeerError::Protocol(
@@ -91,12 +93,12 @@ impl Purge {
                 PurgeReply::Surveyed { now: self.parts.clock.now().max(promised), slots }
             }
             QueuedStep::Seal(results) => PurgeReply::Sealed(results.await?),
-            QueuedStep::Hints(slots) => PurgeReply::Hinted(slots.await?),
-            QueuedStep::Raise(commit) => {
+            QueuedStep::FindHintedSlots(slots) => PurgeReply::Hinted(slots.await?),
+            QueuedStep::RaiseFloors(commit) => {
                 commit.await?;
                 PurgeReply::Raised
             }
-            QueuedStep::Drop(commit) => {
+            QueuedStep::DropTombstones(commit) => {
                 let dropped = commit.await?;
                 self.metrics.purged_tombstones.increment(dropped.tombstones);
                 self.metrics.purged_registers.increment(dropped.registers);
@@ -163,7 +165,7 @@ type StepFuture<T> = BoxFuture<'static, Result<T, StoreError>>;
 enum QueuedStep {
     Survey(StepFuture<Vec<SlotSurvey>>),
     Seal(StepFuture<Vec<SealResult>>),
-    Hints(StepFuture<SlotSet>),
-    Raise(StepFuture<()>),
-    Drop(StepFuture<DropResult>),
+    FindHintedSlots(StepFuture<SlotSet>),
+    RaiseFloors(StepFuture<()>),
+    DropTombstones(StepFuture<DropResult>),
 }

@@ -43,8 +43,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// the highest value that other members have seen.
 pub(crate) struct RollbackDetector {
     parts: NodeParts,
-    me: Identity,
-    marks: Mutex<DiskMarkTracker>,
+    identity: Identity,
+    disk_marks: Mutex<DiskMarkTracker>,
     /// Set once a member has confirmed our disk mark, and the result is saved in the identity file.
     may_send_disk_marks: AtomicBool,
     /// Wakes the task that updates the identity file.
@@ -57,12 +57,12 @@ pub(crate) struct RollbackDetector {
 
 impl RollbackDetector {
     pub(crate) fn new(parts: &NodeParts) -> Arc<Self> {
-        let me = parts.store.identity();
-        let initial_mark = me.unconfirmed_mark.unwrap_or_else(|| parts.store.disk_mark());
+        let identity = parts.store.identity();
+        let initial_mark = identity.unconfirmed_mark.unwrap_or_else(|| parts.store.disk_mark());
         Arc::new(Self {
-            me,
+            identity,
             parts: parts.clone(),
-            marks: Mutex::new(DiskMarkTracker::new(initial_mark)),
+            disk_marks: Mutex::new(DiskMarkTracker::new(initial_mark)),
             may_send_disk_marks: AtomicBool::new(false),
             disk_marks_compared: Notify::new(),
             rolled_back: Mutex::default(),
@@ -74,7 +74,7 @@ impl RollbackDetector {
     /// Returns the disk marks for an outgoing header: our own, and the last one received from `to`.
     pub(crate) fn disk_marks_for(&self, to: Option<InstanceId>) -> (Option<u64>, Option<u64>) {
         let Some(to) = to else { return (None, None) };
-        let marks = self.marks.lock();
+        let marks = self.disk_marks.lock();
         let may_send =
             self.may_send_disk_marks.load(Ordering::Acquire) && marks.is_checked_against(to);
         (may_send.then(|| self.parts.store.disk_mark()), Some(marks.remembered_disk_mark(to)))
@@ -90,7 +90,7 @@ impl RollbackDetector {
         from: &Header,
         to: Option<InstanceId>,
     ) -> Result<(), PeerError> {
-        if from.instance == self.me.instance {
+        if from.instance == self.identity.instance {
             // Seeds may include this node.
             return Ok(());
         }
@@ -98,7 +98,7 @@ impl RollbackDetector {
         let remembered = to.and(from.known_mark);
         let reported =
             ReceivedMarks { from: (from.node, from.instance), mark: from.mark, remembered };
-        let result = self.marks.lock().receive(&reported, self.parts.store.disk_mark());
+        let result = self.disk_marks.lock().receive(&reported, self.parts.store.disk_mark());
         match result {
             Ok(()) if remembered.is_some() && !self.may_send_disk_marks.load(Ordering::Relaxed) => {
                 self.disk_marks_compared.notify_one()
@@ -137,13 +137,13 @@ impl RollbackDetector {
                 "lost acknowledged data: its disk was rolled back (detected by {})",
                 rollback.member
             );
-            self.parts.events.record(self.me.node, EventKind::Damage, text);
+            self.parts.events.record(self.identity.node, EventKind::Damage, text);
         }
     }
 
     /// Explains to the operator why the node is rejecting all requests, if a rollback is the cause.
     pub(crate) fn wait_reason(&self) -> Option<String> {
-        let node = self.me.node;
+        let node = self.identity.node;
         let rollback = *self.rolled_back.lock();
 
         match rollback {
@@ -164,7 +164,7 @@ impl RollbackDetector {
     /// Whether a disk rollback was detected before the last restart, and we have not compared our
     /// disk mark with any member since.
     fn needs_rollback_recheck(&self) -> bool {
-        self.me.awaits_member && !self.marks.lock().is_checked_against_any_peer()
+        self.identity.awaits_member && !self.disk_marks.lock().is_checked_against_any_peer()
     }
 
     /// Checks the disk at startup against the marks that the members remember, waiting up to a
@@ -178,7 +178,7 @@ impl RollbackDetector {
 
         loop {
             // Skip the check on the first startup, when no member can have seen our disk mark yet.
-            if self.me.generation > 1 {
+            if self.identity.generation > 1 {
                 let reports = self.exchange_startup_reports(topology.as_deref());
                 let newest = self.newest_topology(topology.clone());
                 (topology, ()) = tokio::join!(biased; newest, reports);
@@ -230,7 +230,7 @@ impl RollbackDetector {
         loop {
             self.disk_marks_compared.notified().await;
             let rollback = *self.rolled_back.lock();
-            let is_due = rollback.is_some() || self.marks.lock().is_checked_against_any_peer();
+            let is_due = rollback.is_some() || self.disk_marks.lock().is_checked_against_any_peer();
             let is_done = rollback.is_none() && self.may_send_disk_marks.load(Ordering::Relaxed);
             if !self.startup_check_passed.load(Ordering::SeqCst) || !is_due || is_done {
                 continue;
@@ -263,7 +263,7 @@ impl RollbackDetector {
     /// lost data. Returns whether it was scheduled.
     async fn try_save_renewal(&self, rollback: RollbackEvidence, topology: &Arc<Topology>) -> bool {
         let ring = Ring::new(Arc::clone(topology));
-        let me = self.me.node;
+        let me = self.identity.node;
         if !can_restore_from_peers(&ring, me, &self.serving_members(topology).await) {
             return false;
         }
@@ -316,14 +316,14 @@ impl RollbackDetector {
     }
 
     fn peers_in<'a>(&self, topology: &'a Topology) -> impl Iterator<Item = &'a Member> {
-        topology.members.iter().filter(|member| member.node != self.me.node)
+        topology.members.iter().filter(|member| member.node != self.identity.node)
     }
 
     /// Sends the request to all known addresses concurrently, and returns the successful replies.
     async fn broadcast(&self, topology: Option<&Topology>, request: PeerRequest) -> Vec<PeerReply> {
         let seeds = self.parts.seed_addresses();
         let mut addresses: BTreeSet<&String> =
-            self.me.known_addresses.iter().chain(&seeds).collect();
+            self.identity.known_addresses.iter().chain(&seeds).collect();
         if let Some(topology) = topology {
             addresses.extend(self.peers_in(topology).map(|member| &member.mesh_address));
         }
@@ -388,7 +388,7 @@ mod tests {
         let hlc = Hlc::ZERO;
         let from =
             Header { cluster: None, node, instance, hlc, wall_ms: 0, mark: None, known_mark };
-        detector.check_header(&from, Some(detector.me.instance))
+        detector.check_header(&from, Some(detector.identity.instance))
     }
 
     #[tokio::test(start_paused = true)]

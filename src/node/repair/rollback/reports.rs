@@ -18,15 +18,15 @@ use tokio::time::sleep;
 use super::{REPLY_TIMEOUT, RETRY_INTERVAL, RollbackDetector};
 
 impl RollbackDetector {
-    fn report(&self, topology: Option<&Topology>) -> DiskReport {
-        let node = self.me.node;
-        let instance = self.me.instance;
+    fn disk_report(&self, topology: Option<&Topology>) -> DiskReport {
+        let node = self.identity.node;
+        let instance = self.identity.instance;
         let epoch = topology.map(|topology| topology.epoch).unwrap_or_default();
         let Some(topology) = topology else {
             return DiskReport { node, instance, epoch, marks: Vec::new(), floors: Vec::new() };
         };
 
-        let marks = self.marks.lock().marks_to_relay(topology);
+        let marks = self.disk_marks.lock().marks_to_relay(topology);
 
         // Report no purge floors during a rebuild, because peers could not copy the slots from us
         // yet.
@@ -39,13 +39,14 @@ impl RollbackDetector {
     }
 
     fn process_report(&self, report: &DiskReport) {
-        if report.instance == self.me.instance {
+        if report.instance == self.identity.instance {
             return;
         }
 
         let current_mark =
             self.may_send_disk_marks.load(Ordering::Acquire).then(|| self.parts.store.disk_mark());
-        let result = self.marks.lock().receive_relayed(report, self.me.instance, current_mark);
+        let result =
+            self.disk_marks.lock().receive_relayed(report, self.identity.instance, current_mark);
         if let Err(rollback) = result {
             self.record_rollback(rollback);
             self.disk_marks_compared.notify_one();
@@ -63,12 +64,12 @@ impl RollbackDetector {
         };
 
         self.process_report(report);
-        PeerReply::DiskReport(self.report(topology.as_deref()))
+        PeerReply::DiskReport(self.disk_report(topology.as_deref()))
     }
 
     /// Exchanges disk reports with every known address at startup, when no topology is active yet.
     pub(super) async fn exchange_startup_reports(&self, stored: Option<&Topology>) {
-        let request = PeerRequest::DiskReport(self.report(stored));
+        let request = PeerRequest::DiskReport(self.disk_report(stored));
         for reply in self.broadcast(stored, request).await {
             if let PeerReply::DiskReport(report) = reply {
                 self.process_report(&report);
@@ -97,7 +98,7 @@ impl RollbackDetector {
         };
 
         let mut remaining: BTreeSet<NodeNum> = topology.members.iter().map(|m| m.node).collect();
-        remaining.remove(&self.me.node);
+        remaining.remove(&self.identity.node);
         while !remaining.is_empty() {
             let reachable = remaining.iter().filter(|node| self.parts.health.is_reachable(**node));
             let done = join_all(reachable.map(|node| self.report_to(&topology, *node))).await;
@@ -108,7 +109,7 @@ impl RollbackDetector {
 
     /// Exchanges disk reports with `node`. Returns `Some(node)` on success.
     async fn report_to(&self, topology: &Topology, node: NodeNum) -> Option<NodeNum> {
-        let request = PeerRequest::DiskReport(self.report(Some(topology)));
+        let request = PeerRequest::DiskReport(self.disk_report(Some(topology)));
         let reply = self.parts.call_member(node, request, REPLY_TIMEOUT).await;
         let Ok(PeerReply::DiskReport(report)) = reply else { return None };
         self.process_report(&report);

@@ -24,7 +24,7 @@ impl Bootstrap {
             let alone_after =
                 self.state.lock().discovery.solo_bootstrap_delay(&self.parts.options.seeds);
             if mode == JoinMode::Any && alone_after.is_some_and(|after| now >= after) {
-                let accepted = self.state.lock().accepted.clone();
+                let accepted = self.state.lock().accepted_proposal.clone();
                 return self.bootstrap_single(accepted).await;
             }
 
@@ -36,7 +36,7 @@ impl Bootstrap {
 
             let status = self.wait_reason();
             if status != last_logged && !status.is_empty() {
-                log::info!("{} {status}", self.me.node);
+                log::info!("{} {status}", self.own_announcement.node);
                 last_logged = status;
             }
             self.wait_for_next_round().await;
@@ -58,7 +58,7 @@ impl Bootstrap {
         let requests = addresses.into_iter().map(|address| async move {
             let request = match mode {
                 JoinMode::JoinOnly => PeerRequest::Topology,
-                _ => PeerRequest::Announce(self.me.clone()),
+                _ => PeerRequest::Announce(self.own_announcement.clone()),
             };
             (self.parts.call_address(&address, request, REQUEST_TIMEOUT).await, address)
         });
@@ -67,7 +67,7 @@ impl Bootstrap {
             let Some(topology) = self.handle_reply(&address, reply)? else { continue };
             // A node that contacted us may belong to an unrelated cluster that once used our
             // address. Accept such a node's topology only if our node number appears in it.
-            if trusted.contains(&address) || topology.member(self.me.node).is_some() {
+            if trusted.contains(&address) || topology.member(self.own_announcement.node).is_some() {
                 return Ok(Some((topology, address)));
             }
         }
@@ -115,12 +115,12 @@ impl Bootstrap {
 
     /// Describes what discovery is waiting for.
     pub(super) fn discovery_status(&self, state: &BootstrapState) -> String {
-        match (state.mode, state.discovery.solo_bootstrap_delay(&self.parts.options.seeds)) {
+        match (state.join_mode, state.discovery.solo_bootstrap_delay(&self.parts.options.seeds)) {
             (JoinMode::JoinOnly, _) => format!(
                 "is waiting for a seed that already belongs to a cluster. Former members cannot \
                  bootstrap a cluster. With NODE_NUM=hostname, only the first {} nodes \
                  (CLUSTER_SIZE) may bootstrap one",
-                self.me.cluster_size
+                self.own_announcement.cluster_size
             ),
             (JoinMode::Any, Some(after)) => format!(
                 "has no seed other than itself and will bootstrap a new cluster unless an \

@@ -42,7 +42,7 @@ struct Rejections {
     number_in_use: Option<String>,
     retry_reason: Option<String>,
     /// The topology of each member that no longer lists this node.
-    removals: Vec<Arc<Topology>>,
+    topologies_without_us: Vec<Arc<Topology>>,
     /// The epoch of the newest topology that permits joining in the requested `JoinMode`.
     allowed_epoch: Option<Epoch>,
     /// The epoch of the newest topology that forbids joining in the requested `JoinMode`, and why.
@@ -69,8 +69,10 @@ impl Rejections {
             return Ok(JoinReply::Undecided(reason));
         }
 
-        let reporters = self.removals.len();
-        let Some(newest) = self.removals.into_iter().max_by_key(|topology| topology.epoch) else {
+        let reporters = self.topologies_without_us.len();
+        let Some(newest) =
+            self.topologies_without_us.into_iter().max_by_key(|topology| topology.epoch)
+        else {
             return Ok(JoinReply::Undecided("no member answers".into()));
         };
 
@@ -109,7 +111,11 @@ impl Bootstrap {
                 JoinReply::NumberInUse(reason)
                     if self.parts.store.identity().succeeds.is_empty() =>
                 {
-                    return Err(BootstrapConflict::Lives { node: self.me.node, why: reason }.into());
+                    return Err(BootstrapConflict::Lives {
+                        node: self.own_announcement.node,
+                        why: reason,
+                    }
+                    .into());
                 }
                 JoinReply::NumberInUse(reason) | JoinReply::Undecided(reason) => reason,
                 JoinReply::Removed(topology) => {
@@ -122,7 +128,10 @@ impl Bootstrap {
             };
 
             if reason != last_logged {
-                log::info!("{} is waiting to rejoin the cluster: {reason}", self.me.node);
+                log::info!(
+                    "{} is waiting to rejoin the cluster: {reason}",
+                    self.own_announcement.node
+                );
                 last_logged.clone_from(&reason);
             }
             self.state.lock().last_failure = Some(reason);
@@ -143,7 +152,7 @@ impl Bootstrap {
         mode: JoinMode,
     ) -> Result<(), BootstrapError> {
         let cluster = topology.cluster_id;
-        mode.check_allowed(topology, &self.me)?;
+        mode.check_allowed(topology, &self.own_announcement)?;
         log::warn!(
             "{conflict}; waiting until the members allow this node to replace that instance"
         );
@@ -155,7 +164,7 @@ impl Bootstrap {
                     return Err(conflict.into());
                 }
                 JoinReply::Undecided(reason) => {
-                    let node = self.me.node;
+                    let node = self.own_announcement.node;
                     let status = format!(
                         "waits for the place of another instance of {node}. Once the old instance \
                          has been down for 60 s, this node will take over and fetch its slots from \
@@ -192,7 +201,7 @@ impl Bootstrap {
                  its slots; {reason}"
             );
             if status != last_logged {
-                log::info!("{} {status}", self.me.node);
+                log::info!("{} {status}", self.own_announcement.node);
                 last_logged.clone_from(&status);
             }
             self.state.lock().join_status = Some(status);
@@ -213,7 +222,7 @@ impl Bootstrap {
         &self,
         topology: Arc<Topology>,
     ) -> Result<(), BootstrapError> {
-        if topology.joining_member() != Some(self.me.node) {
+        if topology.joining_member() != Some(self.own_announcement.node) {
             let cluster = topology.cluster_id;
             let addresses = self.peers_in(&topology).map(|m| m.mesh_address.clone()).collect();
             let update = move |identity: &mut Identity| {
@@ -248,28 +257,34 @@ impl Bootstrap {
             }
 
             let epoch = topology.epoch;
-            if let Err(conflict) = mode.check_allowed(&topology, &self.me) {
+            if let Err(conflict) = mode.check_allowed(&topology, &self.own_announcement) {
                 rejections.add_conflict(epoch, conflict);
                 continue;
             }
             rejections.allowed_epoch = rejections.allowed_epoch.max(Some(epoch));
 
             // A removed node must not ask to join, because it would be readmitted as a new member.
-            if identity.cluster.is_some() && topology.member(self.me.node).is_none() {
-                rejections.removals.push(topology);
+            if identity.cluster.is_some() && topology.member(self.own_announcement.node).is_none() {
+                rejections.topologies_without_us.push(topology);
                 continue;
             }
 
             // Offer every feature that we support. A configured limit below the cluster's level
             // must not lock this node out.
-            let mut newcomer = self.me.clone();
+            let mut newcomer = self.own_announcement.clone();
             newcomer.features = self.parts.options.features;
             let request =
                 PeerRequest::Replace { epoch, newcomer, succeeds: identity.succeeds.clone() };
 
             match self.parts.call_address(&address, request, JOIN_TIMEOUT).await {
                 Ok(PeerReply::Replaced { topology: Some(topology) })
-                    if check_may_serve(&self.me, Some(cluster), &topology, &address).is_ok() =>
+                    if check_may_serve(
+                        &self.own_announcement,
+                        Some(cluster),
+                        &topology,
+                        &address,
+                    )
+                    .is_ok() =>
                 {
                     return Ok(JoinReply::Admitted(topology));
                 }

@@ -64,12 +64,12 @@ struct BootstrapState {
     /// Whether the stored proposal has been read. Until then, we must not accept another one.
     proposal_loaded: bool,
     /// The proposal that this instance has accepted.
-    accepted: Option<Arc<Topology>>,
+    accepted_proposal: Option<Arc<Topology>>,
     /// Why our last proposal, or our last request to rejoin, failed.
     last_failure: Option<String>,
     /// Describes the progress of our request to join an existing cluster.
     join_status: Option<String>,
-    mode: JoinMode,
+    join_mode: JoinMode,
     /// The existing cluster that this node is trying to join.
     target_cluster: Option<ClusterId>,
 }
@@ -77,7 +77,7 @@ struct BootstrapState {
 /// Finds the node's cluster, or bootstraps it.
 pub struct Bootstrap {
     parts: NodeParts,
-    me: Announcement,
+    own_announcement: Announcement,
     started_at: Instant,
     state: Mutex<BootstrapState>,
     decision_lock: tokio::sync::Mutex<()>,
@@ -87,7 +87,7 @@ impl Bootstrap {
     pub fn new(parts: &NodeParts) -> Arc<Self> {
         let identity = parts.store.identity();
         let options = &parts.options;
-        let me = Announcement {
+        let own_announcement = Announcement {
             node: identity.node,
             instance: identity.instance,
             zone: options.zone.clone(),
@@ -100,18 +100,18 @@ impl Bootstrap {
         };
 
         let state = BootstrapState {
-            discovery: BootstrapMachine::new(me.clone()),
+            discovery: BootstrapMachine::new(own_announcement.clone()),
             proposal_loaded: false,
-            accepted: None,
+            accepted_proposal: None,
             last_failure: None,
             join_status: None,
-            mode: JoinMode::Any,
+            join_mode: JoinMode::Any,
             target_cluster: None,
         };
 
         Arc::new(Self {
             parts: parts.clone(),
-            me,
+            own_announcement,
             started_at: Instant::now(),
             state: Mutex::new(state),
             decision_lock: tokio::sync::Mutex::default(),
@@ -137,11 +137,12 @@ impl Bootstrap {
         }
 
         let discovery = self.discovery_status(&state);
-        match (&state.accepted, &state.last_failure) {
+        match (&state.accepted_proposal, &state.last_failure) {
             (_, Some(reason)) => format!("{discovery}; {reason}"),
             (Some(topology), None) => {
                 let members = bootstrap::format_nodes(topology.members.iter().map(|m| &m.node));
-                let proposer = topology.members.first().map_or(self.me.node, |m| m.node);
+                let proposer =
+                    topology.members.first().map_or(self.own_announcement.node, |m| m.node);
                 format!(
                     "is waiting for {proposer} to finish bootstrapping the cluster with {members} \
                      (if its data directory is lost, delete the other nodes' directories too; they \
@@ -171,9 +172,9 @@ impl Bootstrap {
         let accepted = self.parts.store.bootstrap_proposal().await?.map(Arc::new);
         {
             let mut state = self.state.lock();
-            state.accepted = accepted.clone();
+            state.accepted_proposal = accepted.clone();
             state.proposal_loaded = true;
-            state.mode = mode;
+            state.join_mode = mode;
         }
 
         match identity.cluster {
@@ -220,7 +221,7 @@ impl Bootstrap {
     /// Returns the latest time that a majority of the founders' clocks have reached, or `None` if
     /// we have heard from too few of them.
     fn majority_time_ms(&self, founders: &[Announcement]) -> Option<u64> {
-        let others = founders.iter().filter(|founder| founder.node != self.me.node);
+        let others = founders.iter().filter(|founder| founder.node != self.own_announcement.node);
         let known = others.filter_map(|other| self.parts.clock.ahead_of_ms(other.node));
         let mut behind_ms: Vec<i64> = known.chain([0]).collect();
         behind_ms.sort_unstable();
@@ -244,11 +245,12 @@ impl Bootstrap {
             return Err(BootstrapConflict::Promised { members }.into());
         }
 
-        let topology = self.new_cluster(std::slice::from_ref(&self.me), self.parts.clock.wall_ms());
+        let topology = self
+            .new_cluster(std::slice::from_ref(&self.own_announcement), self.parts.clock.wall_ms());
         log::info!(
             cluster = %topology.cluster_id,
             "{} is bootstrapping a cluster of its own, because SEEDS lists no other node",
-            self.me.node
+            self.own_announcement.node
         );
         self.commit(Arc::new(topology)).await
     }
@@ -335,7 +337,7 @@ impl Bootstrap {
     }
 
     fn peers_in<'a>(&self, topology: &'a Topology) -> impl Iterator<Item = &'a Member> {
-        topology.members.iter().filter(|member| member.node != self.me.node)
+        topology.members.iter().filter(|member| member.node != self.own_announcement.node)
     }
 
     /// Creates our own proposal and saves it as accepted. Returns `None` if we have already
@@ -346,7 +348,7 @@ impl Bootstrap {
         founders: &[Announcement],
     ) -> Result<Option<Arc<Topology>>, BootstrapError> {
         let _guard = self.decision_lock.lock().await;
-        let accepted = self.state.lock().accepted.clone();
+        let accepted = self.state.lock().accepted_proposal.clone();
         let Some(now_ms) = self.majority_time_ms(founders) else {
             self.state.lock().last_failure =
                 Some("too few of the other nodes are responding".into());
@@ -358,9 +360,9 @@ impl Bootstrap {
             if accepted.members == proposal.members && accepted.rf == proposal.rf {
                 return Ok(Some(accepted));
             }
-            let me = (self.me.node, self.me.instance);
+            let me = (self.own_announcement.node, self.own_announcement.instance);
             if let Err(reason) =
-                bootstrap::check_may_accept(&self.me, me, &proposal, Some(&accepted))
+                bootstrap::check_may_accept(&self.own_announcement, me, &proposal, Some(&accepted))
             {
                 self.state.lock().last_failure = Some(reason);
                 return Ok(None);
@@ -369,12 +371,17 @@ impl Bootstrap {
 
         let proposal = Arc::new(proposal);
         self.parts.store.save_bootstrap_proposal(proposal.clone()).await?;
-        self.state.lock().accepted = Some(proposal.clone());
+        self.state.lock().accepted_proposal = Some(proposal.clone());
         Ok(Some(proposal))
     }
 
     fn check_may_serve(&self, topology: &Topology, source: &str) -> Result<(), BootstrapConflict> {
-        bootstrap::check_may_serve(&self.me, self.parts.store.identity().cluster, topology, source)
+        bootstrap::check_may_serve(
+            &self.own_announcement,
+            self.parts.store.identity().cluster,
+            topology,
+            source,
+        )
     }
 
     /// Adopts a committed topology from another node.
@@ -395,8 +402,12 @@ impl Bootstrap {
             }
             Err(conflict) => Err(conflict.into()),
             Ok(()) => {
-                let accepted_cluster =
-                    self.state.lock().accepted.as_ref().map(|proposal| proposal.cluster_id);
+                let accepted_cluster = self
+                    .state
+                    .lock()
+                    .accepted_proposal
+                    .as_ref()
+                    .map(|proposal| proposal.cluster_id);
                 let is_founder = accepted_cluster == Some(topology.cluster_id);
                 if is_founder {
                     self.commit(topology).await
@@ -412,7 +423,12 @@ impl Bootstrap {
     /// # Errors
     /// Fails if the instance was removed or replaced.
     pub(crate) fn check_listed(&self, topology: &Topology) -> Result<(), BootstrapConflict> {
-        bootstrap::check_may_serve(&self.me, Some(topology.cluster_id), topology, "the topology")
+        bootstrap::check_may_serve(
+            &self.own_announcement,
+            Some(topology.cluster_id),
+            topology,
+            "the topology",
+        )
     }
 
     async fn commit(&self, topology: Arc<Topology>) -> Result<(), BootstrapError> {
@@ -446,9 +462,9 @@ impl Bootstrap {
             cluster = %topology.cluster_id,
             epoch = %topology.epoch,
             "{} is a member of {members}",
-            self.me.node
+            self.own_announcement.node
         );
-        for warning in ignored_settings::warnings(&self.me, &topology) {
+        for warning in ignored_settings::warnings(&self.own_announcement, &topology) {
             log::warn!("{warning}");
         }
 

@@ -52,12 +52,12 @@ impl Bootstrap {
             )));
         }
 
-        let BootstrapState { discovery, mode, target_cluster, .. } = &mut *self.state.lock();
+        let BootstrapState { discovery, join_mode, target_cluster, .. } = &mut *self.state.lock();
         if topology.is_none() {
             if let Some(cluster) = target_cluster {
                 return Err(PeerError::Refused(format!("it is trying to join cluster {cluster}")));
             }
-            if *mode == JoinMode::JoinOnly {
+            if *join_mode == JoinMode::JoinOnly {
                 return Ok(PeerReply::Announced { topology, heard: Vec::new() });
             }
 
@@ -82,13 +82,13 @@ impl Bootstrap {
             let state = self.state.lock();
             let knows_cluster = state.target_cluster.is_some()
                 || state.discovery.existing_cluster_addresses().next().is_some();
-            if knows_cluster || state.mode == JoinMode::JoinOnly {
+            if knows_cluster || state.join_mode == JoinMode::JoinOnly {
                 return Err(PeerError::Refused("it is waiting to join an existing cluster".into()));
             }
-            state.accepted.clone()
+            state.accepted_proposal.clone()
         };
         bootstrap::check_may_accept(
-            &self.me,
+            &self.own_announcement,
             (from.node, from.instance),
             &proposal,
             accepted.as_deref(),
@@ -101,7 +101,7 @@ impl Bootstrap {
                 .save_bootstrap_proposal(proposal.clone())
                 .await
                 .map_err(refusal_error)?;
-            self.state.lock().accepted = Some(proposal);
+            self.state.lock().accepted_proposal = Some(proposal);
         }
         Ok(PeerReply::Done)
     }
@@ -116,11 +116,11 @@ impl Bootstrap {
             if let Some(reply) = self.early_reply(&committed) {
                 return reply;
             }
-            self.state.lock().accepted.clone()
+            self.state.lock().accepted_proposal.clone()
         };
 
         let sender = (from.node, from.instance);
-        if !bootstrap::may_commit(&self.me, sender, &committed, accepted.as_deref()) {
+        if !bootstrap::may_commit(&self.own_announcement, sender, &committed, accepted.as_deref()) {
             return Err(PeerError::Refused(
                 "cannot commit a bootstrap proposal that this node has not accepted".into(),
             ));

@@ -39,7 +39,7 @@ use crate::member_states::MemberStates;
 use crate::parts::NodeParts;
 use crate::shared::directory::Liveness;
 use crate::topology::views::ChangeView;
-use progress::{CatchUpReport, NoReport};
+use progress::{CatchUpReport, MissingProgressReport};
 
 /// How often the driver checks whether a change can complete.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -65,8 +65,8 @@ pub enum ChangeFailure {
 pub struct ChangeDriver {
     parts: NodeParts,
     consensus: Arc<TopologyConsensus>,
-    transfer: Arc<SlotTransfer>,
-    access: Arc<AccessTokens>,
+    slot_transfer: Arc<SlotTransfer>,
+    access_tokens: Arc<AccessTokens>,
 }
 
 impl ChangeDriver {
@@ -79,8 +79,8 @@ impl ChangeDriver {
         Arc::new(Self {
             parts: parts.clone(),
             consensus: Arc::clone(consensus),
-            transfer: Arc::clone(transfer),
-            access: Arc::clone(access),
+            slot_transfer: Arc::clone(transfer),
+            access_tokens: Arc::clone(access),
         })
     }
 
@@ -97,7 +97,7 @@ impl ChangeDriver {
             if ring.topology().moving.is_none() {
                 self.raise_features(ring.topology()).await;
             } else if self.all_caught_up(&ring).await
-                && self.access.hand_over(ring.topology()).await
+                && self.access_tokens.hand_over(ring.topology()).await
             {
                 self.complete_change(ring.topology()).await;
             }
@@ -149,7 +149,7 @@ impl ChangeDriver {
     async fn collect_reports(&self, ring: &Ring) -> Vec<(NodeNum, CatchUpReport)> {
         let requests = progress::participants(ring.topology()).into_iter().map(|node| async move {
             let reply = if node == self.parts.me {
-                self.transfer.handle_catch_up(ring.epoch()).await
+                self.slot_transfer.handle_catch_up(ring.epoch()).await
             } else {
                 let request = PeerRequest::CatchUp { epoch: ring.epoch() };
                 self.parts.call_member(node, request, REQUEST_TIMEOUT).await
@@ -166,7 +166,7 @@ impl ChangeDriver {
         node: NodeNum,
         reply: Result<PeerReply, PeerError>,
     ) -> CatchUpReport {
-        let no_report = |reason| Err(NoReport { reason, replied: true });
+        let no_report = |reason| Err(MissingProgressReport { reason, has_replied: true });
         match reply {
             Ok(PeerReply::CaughtUp(status)) => Ok(status),
             Ok(PeerReply::WrongEpoch { epoch }) if epoch < self.parts.routing.epoch() => {
@@ -186,7 +186,7 @@ impl ChangeDriver {
                         | PeerError::TimedOut
                         | PeerError::Lost
                 );
-                Err(NoReport { reason: error.to_string(), replied: !silent })
+                Err(MissingProgressReport { reason: error.to_string(), has_replied: !silent })
             }
         }
     }
@@ -243,7 +243,7 @@ impl ChangeDriver {
         let members = topology.members.iter().map(|member| member.node);
         let unhealthy: Vec<_> = members
             .filter(|node| !states.not_ready.contains(node))
-            .filter(|node| self.ability(*node, states) < Ability::Writes)
+            .filter(|node| self.ability(*node, states) < Ability::ServesWrites)
             .collect();
         if unhealthy.is_empty() && !states.not_ready.is_empty() {
             return Err(InvalidChange::MembersNotReady {
@@ -266,7 +266,7 @@ impl ChangeDriver {
 
     fn ability(&self, node: NodeNum, states: &MemberStates) -> Ability {
         if states.down.contains(&node) || states.not_ready.contains(&node) {
-            return Ability::Nothing;
+            return Ability::Unavailable;
         }
         Ability::for_node(node, &self.parts.health.view())
     }
@@ -304,7 +304,7 @@ impl ChangeDriver {
     pub(crate) async fn abort(&self) -> Result<ChangeView, ChangeFailure> {
         let ring = self.changing_ring().ok_or(ChangeFailure::NoPendingChange)?;
         if ring.topology().is_recovery() {
-            return Err(InvalidChange::Recovery.into());
+            return Err(InvalidChange::RecoveryNotAbortable.into());
         }
 
         let step = |current: &Topology| {

@@ -6,14 +6,14 @@ use a3_types::{CatchUpStatus, NodeNum, Topology};
 use crate::topology::views::{ChangeView, MemberProgress};
 
 /// A member's report of its progress, or the reason why there is none.
-pub(super) type CatchUpReport = Result<CatchUpStatus, NoReport>;
+pub(super) type CatchUpReport = Result<CatchUpStatus, MissingProgressReport>;
 
 /// Why a member did not report its progress.
 #[derive(Clone, Debug)]
-pub(super) struct NoReport {
+pub(super) struct MissingProgressReport {
     pub reason: String,
     /// Whether the member replied at all, which shows that it is alive.
-    pub replied: bool,
+    pub has_replied: bool,
 }
 
 /// Returns the members that take part in the change, in order.
@@ -47,7 +47,7 @@ pub(super) fn blocking_reason(
                 status.stuck.as_ref().map_or_else(String::new, |reason| format!("; {reason}"));
             Some(format!("it has caught up on {} of {} slots{stuck}", status.done, status.slots))
         }
-        Err(failure) if is_leaving && is_dead && !failure.replied => None,
+        Err(failure) if is_leaving && is_dead && !failure.has_replied => None,
         Err(failure) => Some(failure.reason.clone()),
     }
 }
@@ -85,7 +85,7 @@ fn member_progress(topology: &Topology, node: NodeNum, report: CatchUpReport) ->
         Ok(CatchUpStatus { slots, done, keys, bytes, .. }) => {
             MemberProgress { node, slots, done, keys, bytes, error: None }
         }
-        Err(NoReport { reason, .. }) => {
+        Err(MissingProgressReport { reason, .. }) => {
             // Even without a report, the topology tells us how much work the member has.
             let own_slots = topology
                 .moving_slots()
@@ -107,8 +107,8 @@ mod tests {
         Ok(CatchUpStatus { slots, done, caught_up, hints, ..CatchUpStatus::default() })
     }
 
-    fn no_report(reason: &str, replied: bool) -> CatchUpReport {
-        Err(NoReport { reason: reason.to_owned(), replied })
+    fn no_report(reason: &str, has_replied: bool) -> CatchUpReport {
+        Err(MissingProgressReport { reason: reason.to_owned(), has_replied })
     }
 
     #[test]

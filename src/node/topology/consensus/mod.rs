@@ -50,7 +50,7 @@ const CHECK_GAP_MAX: Duration = Duration::from_secs(5);
 /// A member that gossip reports as down.
 #[derive(Clone, Copy, Debug)]
 struct DownMember {
-    since: Instant,
+    down_since: Instant,
     /// When this node last checked that the member is down.
     checked_at: Instant,
 }
@@ -149,11 +149,11 @@ impl TopologyConsensus {
 
         for member in ring.topology().members.iter().filter(|m| m.node != self.parts.me) {
             if self.parts.directory.liveness(member.node) == Liveness::Down {
-                let since = match previously_down.get(&member.instance) {
-                    Some(previous) if previous.was_checked_recently() => previous.since,
+                let down_since = match previously_down.get(&member.instance) {
+                    Some(previous) if previous.was_checked_recently() => previous.down_since,
                     _ => now,
                 };
-                down.insert(member.instance, DownMember { since, checked_at: now });
+                down.insert(member.instance, DownMember { down_since, checked_at: now });
             }
         }
     }
@@ -172,7 +172,7 @@ impl TopologyConsensus {
             .lock()
             .get(&instance)
             .filter(|down| down.was_checked_recently())
-            .map_or(Duration::ZERO, |down| down.since.elapsed())
+            .map_or(Duration::ZERO, |down| down.down_since.elapsed())
     }
 
     /// Whether `node` has been down for [`DEAD_MEMBER_TIMEOUT`], and can be removed without its

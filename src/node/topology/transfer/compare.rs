@@ -33,7 +33,7 @@ impl SlotTransfer {
             .is_some_and(|before| before.contains(&self.parts.me));
         let is_serving = !self.parts.routing.is_rebuilding();
 
-        let digests = match self.wait_for_leaf_sums(slot).await {
+        let leaf_digests = match self.wait_for_leaf_sums(slot).await {
             Some(sums) if sums.iter().all(|sum| *sum == HashSum::default()) => None,
             Some(sums) => Some(sums.iter().map(HashSum::digest).collect()),
             // The hashes are not known, so every leaf counts as different.
@@ -41,7 +41,7 @@ impl SlotTransfer {
         };
 
         ExistingRows {
-            digests,
+            leaf_digests,
             owns_rows: was_replica && is_serving,
             is_serving,
             differing_leaves: BTreeMap::new(),
@@ -96,7 +96,7 @@ impl SlotTransfer {
         source: NodeNum,
         existing: &mut ExistingRows,
     ) -> Result<(), FetchError> {
-        let digests = existing.digests.clone().unwrap_or_default();
+        let digests = existing.leaf_digests.clone().unwrap_or_default();
         let differing = self.compare(ring, slot, source, digests, existing).await?;
         existing.differing_leaves.insert(source, differing);
         Ok(())

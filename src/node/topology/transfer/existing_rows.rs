@@ -52,7 +52,7 @@ use a3_types::{Digest, Floor, LeafSet, NodeNum, Token};
 /// The rows of a slot that existed before its transfer, and what the sources reported about them.
 pub(super) struct ExistingRows {
     /// The digests of the existing rows, leaf by leaf. `None` if there were no rows.
-    pub(super) digests: Option<Vec<Digest>>,
+    pub(super) leaf_digests: Option<Vec<Digest>>,
     /// Whether this member was already a replica of the slot, in which case its rows must be kept.
     pub(super) owns_rows: bool,
     /// Whether this member serves the slot during the transfer.
@@ -75,7 +75,7 @@ pub(super) struct ExistingRows {
 
 impl ExistingRows {
     pub(super) fn has_rows(&self) -> bool {
-        self.digests.is_some()
+        self.leaf_digests.is_some()
     }
 
     /// Whether obsolete local rows must be dropped before fetching from the sources.

@@ -39,7 +39,7 @@ impl SlotTransfer {
             tokio::select! {
                 biased;
                 () = epoch.changed() => {}
-                () = self.parts.missed.changed.notified() => {}
+                () = self.parts.missed.slots_changed.notified() => {}
             }
         }
     }

@@ -94,8 +94,8 @@ pub(crate) struct SlotTransfer {
 #[derive(Debug)]
 struct Metrics {
     slots: Gauge,
-    sent: Counter,
-    received: Counter,
+    entries_sent: Counter,
+    entries_received: Counter,
     dropped: Counter,
 }
 
@@ -104,7 +104,7 @@ impl Metrics {
         let keys = |direction| metrics::counter(TRANSFER_KEYS, &[("direction", direction)]);
         let slots = metrics::gauge(TRANSFER_SLOTS, &[]);
         let dropped = metrics::counter(TRANSFER_DROPPED, &[]);
-        Self { slots, sent: keys("sent"), received: keys("received"), dropped }
+        Self { slots, entries_sent: keys("sent"), entries_received: keys("received"), dropped }
     }
 }
 
@@ -246,7 +246,7 @@ impl SlotTransfer {
         // one timeout. Slots with fewer failures go first, so that a slot that always fails cannot
         // keep the others from using that source.
         let mut failed_sources = BTreeSet::new();
-        slots.sort_by_key(|pending| pending.failures);
+        slots.sort_by_key(|pending| pending.failure_count);
 
         let mut remaining = Vec::new();
         for mut pending in slots {
@@ -284,7 +284,7 @@ impl SlotTransfer {
             return Ok(true);
         }
 
-        let mut existing = match pending.existing.take() {
+        let mut existing = match pending.existing_rows.take() {
             Some(existing) => existing,
             None => {
                 let existing = self.inspect_existing_rows(ring, slot, pending.floor).await;
@@ -299,7 +299,7 @@ impl SlotTransfer {
 
         loop {
             if !self.fetch_from_sources(ring, pending, &mut existing, failed_sources).await? {
-                pending.existing = Some(existing);
+                pending.existing_rows = Some(existing);
                 return Ok(false);
             }
 
@@ -376,7 +376,7 @@ impl SlotTransfer {
 
             log::debug!(%slot, %source, why = %reason, "cannot fetch a slot from a source replica");
             failed_sources.insert(source);
-            pending.failures = pending.failures.saturating_add(1);
+            pending.failure_count = pending.failure_count.saturating_add(1);
             pending.last_failure = Some((source, reason));
             if self.parts.routing.epoch() != ring.epoch() {
                 return Ok(false);
@@ -390,7 +390,7 @@ impl SlotTransfer {
     }
 
     fn record_progress(&self, fetched: &[(Token, SlotEntry)]) {
-        self.metrics.received.increment(fetched.len() as u64);
+        self.metrics.entries_received.increment(fetched.len() as u64);
         let bytes = |(_, (key, record, _)): &(Token, SlotEntry)| {
             key.as_bytes().len() + record.as_ref().map_or(0, Record::content_bytes)
         };

@@ -60,13 +60,13 @@ pub(super) enum FetchStep {
 pub(super) struct PendingSlot {
     pub(super) slot: Slot,
     pub(super) sources: SlotSources,
-    pub(super) existing: Option<ExistingRows>,
+    pub(super) existing_rows: Option<ExistingRows>,
     /// The current step, and the sources that have completed it.
     pub(super) step: FetchStep,
     pub(super) finished_sources: BTreeSet<NodeNum>,
     /// The highest purge floor that any source reported in earlier attempts to transfer this slot.
     pub(super) floor: Floor,
-    pub(super) failures: u32,
+    pub(super) failure_count: u32,
     /// The source that failed last, and why.
     pub(super) last_failure: Option<(NodeNum, String)>,
 }
@@ -76,11 +76,11 @@ impl PendingSlot {
         Self {
             slot,
             sources,
-            existing: None,
+            existing_rows: None,
             step: FetchStep::Fetch,
             finished_sources: BTreeSet::new(),
             floor: Floor::default(),
-            failures: 0,
+            failure_count: 0,
             last_failure: None,
         }
     }

@@ -88,7 +88,7 @@ impl SlotTransfer {
             entries.retain(|(_, record, register)| record.is_some() || register.is_some());
         }
 
-        self.metrics.sent.increment(entries.len() as u64);
+        self.metrics.entries_sent.increment(entries.len() as u64);
         let has_results =
             page.next.is_none() && !self.results_page(slot, None, 1).await?.is_empty();
         Ok(PeerReply::SlotPage { entries, floor: page.floor, next: page.next, has_results })

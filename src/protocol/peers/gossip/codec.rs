@@ -51,16 +51,16 @@ pub(super) enum WireError {
     #[error("an address in the gossip packet is not valid UTF-8")]
     InvalidAddress,
     #[error("the gossip packet is full")]
-    Full,
+    PacketFull,
 }
 
 struct InfoTable {
-    me: GossipId,
+    own_id: GossipId,
     own_info_version: u64,
-    infos: BTreeMap<InstanceId, InfoVersion>,
+    status_reports: BTreeMap<InstanceId, InfoVersion>,
     /// The address that the last packet came from.
-    sender: Option<Arc<str>>,
-    received: ReceivedInfo,
+    sender_address: Option<Arc<str>>,
+    received_info: ReceivedInfo,
 }
 
 /// What the decoder has learned since the last call to [`GossipCodec::take_received`].
@@ -76,25 +76,25 @@ pub(super) struct ReceivedInfo {
 pub(super) struct GossipCodec(Arc<Mutex<InfoTable>>);
 
 impl GossipCodec {
-    pub(super) fn new(me: GossipId) -> Self {
+    pub(super) fn new(own_id: GossipId) -> Self {
         Self(Arc::new(Mutex::new(InfoTable {
-            me,
+            own_id,
             own_info_version: 0,
-            infos: BTreeMap::new(),
-            sender: None,
-            received: ReceivedInfo::default(),
+            status_reports: BTreeMap::new(),
+            sender_address: None,
+            received_info: ReceivedInfo::default(),
         })))
     }
 
     pub(super) fn set_identity(&self, me: &GossipId) {
-        let own = &mut self.0.lock().me;
+        let own = &mut self.0.lock().own_id;
         if own != me {
             *own = me.clone();
         }
     }
 
     pub(super) fn sender(&self) -> Option<Arc<str>> {
-        self.0.lock().sender.clone()
+        self.0.lock().sender_address.clone()
     }
 
     pub(super) fn set_own_info_version(&self, info: u64) {
@@ -102,34 +102,37 @@ impl GossipCodec {
     }
 
     pub(super) fn take_received(&self) -> ReceivedInfo {
-        std::mem::take(&mut self.0.lock().received)
+        std::mem::take(&mut self.0.lock().received_info)
     }
 }
 
 impl InfoTable {
     fn info_version_of(&self, id: &GossipId) -> u64 {
-        if id.instance == self.me.instance {
+        if id.instance == self.own_id.instance {
             return self.own_info_version;
         }
-        self.infos.get(&id.instance).filter(|s| s.generation == id.generation).map_or(0, |s| s.info)
+        self.status_reports
+            .get(&id.instance)
+            .filter(|s| s.generation == id.generation)
+            .map_or(0, |s| s.info)
     }
 
     fn record_version(&mut self, version: InfoVersion) {
-        let known = self.infos.get(&version.instance);
-        let has_capacity = known.is_some() || self.infos.len() < INFO_VERSIONS_MAX;
-        if version.instance != self.me.instance
+        let known = self.status_reports.get(&version.instance);
+        let has_capacity = known.is_some() || self.status_reports.len() < INFO_VERSIONS_MAX;
+        if version.instance != self.own_id.instance
             && has_capacity
             && known.is_none_or(|k| version.newer_than(k))
         {
-            self.infos.insert(version.instance, version);
-            self.received.new_versions.push(version);
+            self.status_reports.insert(version.instance, version);
+            self.received_info.new_versions.push(version);
         }
     }
 
     fn put_id(&self, id: &GossipId, buf: &mut impl BufMut) -> Result<(), WireError> {
         let address = id.address.as_bytes();
         // Addresses are validated on input, so the length should always fit in one byte.
-        let length = u8::try_from(address.len()).map_err(|_| WireError::Full)?;
+        let length = u8::try_from(address.len()).map_err(|_| WireError::PacketFull)?;
         check_capacity(buf, ID_BYTES + address.len())?;
 
         buf.put_u16(id.node.0);
@@ -146,7 +149,7 @@ impl InfoTable {
 const _: () = assert!(ADDRESS_BYTES_MAX <= u8::MAX as usize);
 
 fn check_capacity(buf: &impl BufMut, bytes: usize) -> Result<(), WireError> {
-    if buf.remaining_mut() < bytes { Err(WireError::Full) } else { Ok(()) }
+    if buf.remaining_mut() < bytes { Err(WireError::PacketFull) } else { Ok(()) }
 }
 
 fn check_remaining(buf: &impl Buf, bytes: usize) -> Result<(), WireError> {
@@ -243,9 +246,9 @@ impl Codec<GossipId> for GossipCodec {
 
         let mut table = self.0.lock();
         if dst.is_unknown() {
-            dst = table.me.clone();
+            dst = table.own_id.clone();
         }
-        table.sender = Some(src.address.clone());
+        table.sender_address = Some(src.address.clone());
         table.record_version(version);
         Ok(Header { src, src_incarnation, dst, message })
     }
@@ -280,7 +283,7 @@ impl Codec<GossipId> for GossipCodec {
 
         let mut table = self.0.lock();
         table.record_version(version);
-        table.received.has_member_updates = true;
+        table.received_info.has_member_updates = true;
         Ok(Member::new(id, incarnation, state))
     }
 }

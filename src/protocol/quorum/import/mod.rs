@@ -9,7 +9,7 @@
 //!   would win, so an import could replace an acknowledged write without changing its ETag. The
 //!   driver therefore reads at quorum first, and writes only if the record is newer. If a home
 //!   replica still turns out to have different content, no hints are sent. The result is then
-//!   [`ImportState::Differs`], unless another replica shows that the record is outdated.
+//!   [`ImportState::ValueConflict`], unless another replica shows that the record is outdated.
 //! - **A newer version stops the import.** If one replica stored the record and another has a newer
 //!   version, the result is [`ImportVerdict::Older`]. Anti-entropy later spreads the newer version.
 //! - **Home replicas check their purge floors before any hint is sent.** Reads do not check hints
@@ -43,7 +43,7 @@
 //!   others stored. Their copies then differ until the key is written again.
 //! - A conditional write between the driver's read and the import may produce the same version with
 //!   different content. The copy with the higher checksum wins on all replicas. The import reports
-//!   [`ImportState::Differs`] only if a reply reveals the conflict.
+//!   [`ImportState::ValueConflict`] only if a reply reveals the conflict.
 
 #[cfg(test)]
 mod tests;
@@ -101,7 +101,7 @@ pub enum ImportState {
     /// The replicas rejected the record permanently, so retrying is pointless.
     Refused(Refusal),
     /// A replica has, or had, different content under the same version.
-    Differs,
+    ValueConflict,
     /// No majority is reachable now.
     Failed,
 }
@@ -133,7 +133,7 @@ impl ImportReply {
             | ImportReply::ReplacedTombstone
             | ImportReply::ReplacedValue
             | ImportReply::Identical => None,
-            ImportReply::Conflicting => Some(ReplyError::OtherValue),
+            ImportReply::Conflicting => Some(ReplyError::ValueConflict),
             ImportReply::Superseded => Some(ReplyError::NewerVersion),
             ImportReply::BelowFloor => Some(ReplyError::BelowFloor),
         }
@@ -156,7 +156,7 @@ fn permanent_refusal(reply: &Reply<ImportReply>) -> Option<Refusal> {
 /// Imports a single record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ImportMachine {
-    homes: Replies<ImportReply>,
+    home_replies: Replies<ImportReply>,
     hints: WriteHints,
     version: Version,
     checksum: u64,
@@ -167,7 +167,7 @@ pub struct ImportMachine {
 impl ImportMachine {
     pub fn new(placement: Arc<Placement>, record: &Record, options: ImportOptions) -> Self {
         Self {
-            homes: Replies::new(placement),
+            home_replies: Replies::new(placement),
             hints: WriteHints::default(),
             version: record.version,
             checksum: record.checksum,
@@ -178,7 +178,7 @@ impl ImportMachine {
 
     /// Sends the record to all connected home replicas.
     pub fn start(&mut self, reachability: ReachabilityOf<'_>) -> SmallVec<[WriteToSend; 4]> {
-        self.homes
+        self.home_replies
             .send_to_home_replicas(reachability)
             .into_iter()
             .map(|to| WriteToSend::Write { to })
@@ -192,7 +192,7 @@ impl ImportMachine {
         reply: &ReplicaResult,
         reachability: ReachabilityOf<'_>,
     ) -> SmallVec<[WriteToSend; 4]> {
-        self.homes.on_reply(from, self.classify(reply));
+        self.home_replies.on_reply(from, self.classify(reply));
         self.send_to_fallbacks(reachability)
     }
 
@@ -240,35 +240,36 @@ impl ImportMachine {
         silent: &[NodeNum],
         reachability: ReachabilityOf<'_>,
     ) -> SmallVec<[WriteToSend; 4]> {
-        self.homes.on_silence(|node| silent.contains(&node));
+        self.home_replies.on_silence(|node| silent.contains(&node));
         self.send_to_fallbacks(reachability)
     }
 
     pub fn state(&self) -> ImportState {
         // Wait for every responsive replica, because any of them may report that the key was
         // purged.
-        if self.homes.any(|reply| *reply == Reply::Pending) {
+        if self.home_replies.any(|reply| *reply == Reply::Pending) {
             return ImportState::Waiting;
         }
-        if self.homes.state() == QuorumState::Met {
+        if self.home_replies.state() == QuorumState::Met {
             return self.decide();
         }
 
         // Without a majority of the home replicas, hints may still complete the quorum.
-        let home_has_record = |node| self.homes.get(node).is_some_and(has_record);
+        let home_has_record = |node| self.home_replies.get(node).is_some_and(has_record);
         let hints =
             |set: &WriteSet| self.hints.count_holders(set, |hint| hint.is_stored, home_has_record);
-        if self.may_send_hints() && self.homes.meets_with(Level::Quorum, has_record, hints) {
+        if self.may_send_hints() && self.home_replies.meets_with(Level::Quorum, has_record, hints) {
             return ImportState::Decided(self.stored_or_unchanged());
         }
-        if self.homes.any(Reply::may_still_arrive) || self.hints.has_pending_replies() {
+        if self.home_replies.any(Reply::may_still_arrive) || self.hints.has_pending_replies() {
             return ImportState::Waiting;
         }
 
         // A retry is pointless if the permanent rejections alone rule out a majority.
-        let may_succeed_later =
-            self.homes.meets(Level::Quorum, |reply| permanent_refusal(reply).is_none());
-        match self.homes.iter().find_map(|(_, reply)| permanent_refusal(reply)) {
+        let may_succeed_later = self
+            .home_replies
+            .meets_level(Level::Quorum, |reply| permanent_refusal(reply).is_none());
+        match self.home_replies.iter().find_map(|(_, reply)| permanent_refusal(reply)) {
             Some(refusal) if !may_succeed_later => ImportState::Refused(refusal),
             _ => ImportState::Failed,
         }
@@ -276,21 +277,22 @@ impl ImportMachine {
 
     /// Decides the outcome once a majority of the home replicas has replied.
     fn decide(&self) -> ImportState {
-        if self.any(ImportReply::Superseded) {
+        if self.has_reply(ImportReply::Superseded) {
             return ImportState::Decided(ImportVerdict::Older { take_back: false });
         }
 
         let created_key =
-            self.any(ImportReply::Inserted) || self.any(ImportReply::ReplacedTombstone);
-        let take_back = created_key || (self.options.planted && self.any(ImportReply::Identical));
-        if self.any(ImportReply::BelowFloor)
-            && (take_back || !self.homes.meets(Level::Quorum, has_record))
+            self.has_reply(ImportReply::Inserted) || self.has_reply(ImportReply::ReplacedTombstone);
+        let take_back =
+            created_key || (self.options.planted && self.has_reply(ImportReply::Identical));
+        if self.has_reply(ImportReply::BelowFloor)
+            && (take_back || !self.home_replies.meets_level(Level::Quorum, has_record))
         {
             return ImportState::Decided(ImportVerdict::Older { take_back });
         }
 
-        if self.any(ImportReply::Conflicting) {
-            ImportState::Differs
+        if self.has_reply(ImportReply::Conflicting) {
+            ImportState::ValueConflict
         } else {
             ImportState::Decided(self.stored_or_unchanged())
         }
@@ -298,8 +300,9 @@ impl ImportMachine {
 
     /// Returns `Stored` if this attempt wrote a record that a majority did not already have.
     fn stored_or_unchanged(&self) -> ImportVerdict {
-        let majority_had_it =
-            self.homes.meets(Level::Quorum, |reply| *reply == Reply::Given(ImportReply::Identical));
+        let majority_had_it = self
+            .home_replies
+            .meets_level(Level::Quorum, |reply| *reply == Reply::Given(ImportReply::Identical));
         if self.has_stored() && !majority_had_it {
             ImportVerdict::Stored
         } else {
@@ -311,30 +314,30 @@ impl ImportMachine {
     pub fn has_stored(&self) -> bool {
         [ImportReply::Inserted, ImportReply::ReplacedTombstone, ImportReply::ReplacedValue]
             .into_iter()
-            .any(|reply| self.any(reply))
+            .any(|reply| self.has_reply(reply))
     }
 
-    fn any(&self, reply: ImportReply) -> bool {
-        self.homes.received().any(|(_, given)| *given == reply)
+    fn has_reply(&self, reply: ImportReply) -> bool {
+        self.home_replies.received().any(|(_, given)| *given == reply)
     }
 
     pub fn placement(&self) -> &Placement {
-        &self.homes.placement
+        &self.home_replies.placement
     }
 
     /// Returns the home replicas that have the record.
     pub fn acked(&self) -> Vec<NodeNum> {
-        self.homes.iter().filter(|(_, reply)| has_record(reply)).map(|(n, _)| n).collect()
+        self.home_replies.iter().filter(|(_, reply)| has_record(reply)).map(|(n, _)| n).collect()
     }
 
     /// Returns each home replica that lacks the record, and why.
     pub fn failures(&self) -> Vec<(NodeNum, ReplyError)> {
-        self.homes.failures(|_, reply| reply.error())
+        self.home_replies.failures(|_, reply| reply.error())
     }
 
     /// Whether all failures so far were caused by full disks.
     pub fn failed_only_from_full_disks(&self) -> bool {
-        self.homes.failed_only_from_full_disks(has_record)
+        self.home_replies.failed_only_from_full_disks(has_record)
     }
 
     /// Whether it is safe to send hints. The record must be recent, at least one home replica must
@@ -344,7 +347,7 @@ impl ImportMachine {
             Reply::Given(given) => given.error().is_some(),
             reply => permanent_refusal(reply).is_some(),
         };
-        self.options.hints && self.homes.any(has_record) && !self.homes.any(forbids)
+        self.options.hints && self.home_replies.any(has_record) && !self.home_replies.any(forbids)
     }
 
     /// Sends hints for unresponsive home replicas, if the remaining ones are too few for a
@@ -354,21 +357,27 @@ impl ImportMachine {
         reachability: ReachabilityOf<'_>,
     ) -> SmallVec<[WriteToSend; 4]> {
         let mut requests = SmallVec::new();
-        let expects_majority =
-            self.homes.meets(Level::Quorum, |reply| has_record(reply) || *reply == Reply::Pending);
+        let expects_majority = self
+            .home_replies
+            .meets_level(Level::Quorum, |reply| has_record(reply) || *reply == Reply::Pending);
         if expects_majority || !self.may_send_hints() {
             return requests;
         }
 
-        let has_hint = |n: NodeNum| self.hints.sent.iter().any(|hint| hint.target == n);
+        let has_hint = |n: NodeNum| self.hints.sent_hints.iter().any(|hint| hint.target == n);
         let targets = self
-            .homes
+            .home_replies
             .iter()
             .filter(|(n, reply)| reply.needs_fallback() && !has_hint(*n))
             .map(|(n, _)| n);
         for target in targets.collect::<SmallVec<[NodeNum; 4]>>() {
             let Some(to) = self.choose_fallback(reachability) else { break };
-            self.hints.sent.push(WriteHint { target, holder: to, counted: true, is_stored: false });
+            self.hints.sent_hints.push(WriteHint {
+                target,
+                holder: to,
+                counts_toward_quorum: true,
+                is_stored: false,
+            });
             requests.push(WriteToSend::Hint { to, target, counted: true });
         }
         requests
@@ -378,7 +387,7 @@ impl ImportMachine {
     fn choose_fallback(&self, reachability: ReachabilityOf<'_>) -> Option<NodeNum> {
         self.placement().fallbacks.iter().copied().find(|&node| {
             !self.hints.has_refused(node)
-                && !self.hints.sent.iter().any(|hint| hint.holder == node)
+                && !self.hints.sent_hints.iter().any(|hint| hint.holder == node)
                 && reachability(node) == Reachability::Reachable
         })
     }

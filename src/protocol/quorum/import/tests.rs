@@ -121,9 +121,9 @@ fn import_reports_different_content_under_the_same_version() {
     );
     // The other content stays, or the record replaced it.
     for other in [Ok(ReplicaReply::Superseded { by: summary }), stored(Some(summary))] {
-        assert_eq!(state_after(&[other.clone(), other.clone()]), ImportState::Differs);
-        assert_eq!(state_after(&[other.clone(), fresh(), fresh()]), ImportState::Differs);
-        assert_eq!(state_after(&[same(), same(), other.clone()]), ImportState::Differs);
+        assert_eq!(state_after(&[other.clone(), other.clone()]), ImportState::ValueConflict);
+        assert_eq!(state_after(&[other.clone(), fresh(), fresh()]), ImportState::ValueConflict);
+        assert_eq!(state_after(&[same(), same(), other.clone()]), ImportState::ValueConflict);
         assert_eq!(
             state_after(&[other.clone(), newer()]),
             ImportState::Decided(ImportVerdict::Older { take_back: false })
@@ -137,7 +137,7 @@ fn import_reports_different_content_under_the_same_version() {
         for (node, reply) in [(3, other), (1, fresh()), (2, lost())] {
             assert!(machine.on_write(n(node), &reply, &all_up).is_empty(), "{reply:?}");
         }
-        assert_eq!(machine.state(), ImportState::Differs);
+        assert_eq!(machine.state(), ImportState::ValueConflict);
     }
 
     // Two tombstones of one version are the same deletion, even with different times. A value under
@@ -159,7 +159,7 @@ fn import_reports_different_content_under_the_same_version() {
     };
 
     assert_eq!(of_tombstone(&later), ImportState::Decided(ImportVerdict::Unchanged));
-    assert_eq!(of_tombstone(&imported_record()), ImportState::Differs);
+    assert_eq!(of_tombstone(&imported_record()), ImportState::ValueConflict);
 }
 
 #[test]

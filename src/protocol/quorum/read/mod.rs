@@ -56,7 +56,7 @@ pub struct ReadMachine {
     /// Reachable home replicas in the order in which they are asked.
     candidates: SmallVec<[NodeNum; 4]>,
     /// Home replicas that are disconnected or slow. The connected ones serve as a last resort.
-    unreachable: SmallVec<[NodeNum; 4]>,
+    unreachable_replicas: SmallVec<[NodeNum; 4]>,
     /// The newest full record received so far.
     record: Option<Record>,
     /// A cached record from an earlier read. It is used only if a replica confirms that it is
@@ -77,7 +77,7 @@ impl ReadMachine {
             level,
             now,
             candidates: SmallVec::new(),
-            unreachable: SmallVec::new(),
+            unreachable_replicas: SmallVec::new(),
             record: None,
             cached_record: None,
             fetching_from: None,
@@ -112,7 +112,7 @@ impl ReadMachine {
             match reachability(node) {
                 Reachability::Reachable => self.candidates.push(node),
                 Reachability::Disconnected | Reachability::LastResort | Reachability::Slow => {
-                    self.unreachable.push(node)
+                    self.unreachable_replicas.push(node)
                 }
             }
         }
@@ -120,7 +120,7 @@ impl ReadMachine {
         let requests = self.query_more_replicas(reachability);
         if self.state() == QuorumState::Failed {
             // Too few nodes are reachable for the consistency level, so send nothing.
-            self.replies.cancel();
+            self.replies.cancel_pending();
             return SmallVec::new();
         }
         requests
@@ -261,7 +261,8 @@ impl ReadMachine {
     /// Whether a majority of the home replicas in every write set replied. At level `one`, a single
     /// reply is enough.
     pub fn is_strict(&self) -> bool {
-        self.replies.meets(self.level.min(Level::Quorum), |reply| matches!(reply, Reply::Given(_)))
+        self.replies
+            .meets_level(self.level.min(Level::Quorum), |reply| matches!(reply, Reply::Given(_)))
     }
 
     /// Returns the nodes that count toward the quorum, each with a summary of its copy.
@@ -282,7 +283,7 @@ impl ReadMachine {
         };
 
         let unreachable = self
-            .uncontacted_nodes(&self.unreachable)
+            .uncontacted_nodes(&self.unreachable_replicas)
             .map(|node| (node, ReplyError::Peer(PeerError::Unreachable)));
         self.replies.failures(no_hint).into_iter().chain(unreachable).collect()
     }
@@ -299,7 +300,7 @@ impl ReadMachine {
     /// there is none.
     fn has_result(&self) -> bool {
         self.newest_copy_order().is_some()
-            || self.replies.meets(Level::One, |reply| matches!(reply, Reply::Given(_)))
+            || self.replies.meets_level(Level::One, |reply| matches!(reply, Reply::Given(_)))
     }
 
     /// Whether the consistency level would be met by the replies that satisfy `counts` plus `extra`
@@ -336,7 +337,7 @@ impl ReadMachine {
         let stand_ins = gaining.filter(|node| self.replies.get(**node).is_some_and(&counts));
         let failed_homes = set.iter().filter(|node| match self.replies.get(**node) {
             Some(reply) => reply.needs_fallback(),
-            None => self.unreachable.contains(node),
+            None => self.unreachable_replicas.contains(node),
         });
         stand_ins.zip(failed_homes).count()
     }
@@ -357,7 +358,7 @@ impl ReadMachine {
         }
 
         let is_connected = |node: &NodeNum| reachability(*node) != Reachability::Disconnected;
-        if let Some(home) = self.uncontacted_nodes(&self.unreachable).find(is_connected) {
+        if let Some(home) = self.uncontacted_nodes(&self.unreachable_replicas).find(is_connected) {
             return Some((home, true));
         }
         self.uncontacted_nodes(fallbacks).find(is_connected).map(|fallback| (fallback, false))

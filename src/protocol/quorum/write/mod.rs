@@ -110,7 +110,7 @@ enum WriteRound {
 /// The state of one write.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct WriteMachine {
-    homes: Replies<WriteReply>,
+    home_replies: Replies<WriteReply>,
     hints: WriteHints,
     level: Level,
     version: Version,
@@ -129,7 +129,7 @@ impl WriteMachine {
     /// Creates the state machine for an unconditional write.
     pub fn plain(placement: Arc<Placement>, level: Level, version: Version) -> Self {
         Self {
-            homes: Replies::new(placement),
+            home_replies: Replies::new(placement),
             hints: WriteHints::default(),
             level,
             version,
@@ -163,7 +163,7 @@ impl WriteMachine {
         machine.round = WriteRound::WriteBack { tombstone: record.is_tombstone() };
         for node in machine.placement().home_replicas() {
             if have.contains(&node) {
-                machine.homes.set(node, ACKED);
+                machine.home_replies.set(node, ACKED);
             }
         }
         machine
@@ -179,7 +179,7 @@ impl WriteMachine {
     }
 
     pub fn placement(&self) -> &Arc<Placement> {
-        &self.homes.placement
+        &self.home_replies.placement
     }
 
     pub fn replicas(&self) -> Vec<NodeNum> {
@@ -199,7 +199,7 @@ impl WriteMachine {
         // The first pass leaves out replicas that timed out recently. The second includes them.
         for homes in [&without_last_resort as ReachabilityOf<'_>, reachability] {
             requests.extend(
-                self.homes
+                self.home_replies
                     .send_to_home_replicas(homes)
                     .into_iter()
                     .map(|to| WriteToSend::Write { to }),
@@ -211,7 +211,7 @@ impl WriteMachine {
         }
 
         // Nothing was sent yet. Fail now instead of leaving half a write behind.
-        self.homes.cancel();
+        self.home_replies.cancel_pending();
         self.hints = WriteHints::default();
         SmallVec::new()
     }
@@ -252,7 +252,7 @@ impl WriteMachine {
             other => Reply::from_failure(other),
         };
 
-        self.homes.on_reply(from, reply);
+        self.home_replies.on_reply(from, reply);
         self.send_to_fallbacks(reachability)
     }
 
@@ -284,7 +284,7 @@ impl WriteMachine {
         silent: &[NodeNum],
         reachability: ReachabilityOf<'_>,
     ) -> SmallVec<[WriteToSend; 4]> {
-        self.homes.on_silence(|node| silent.contains(&node));
+        self.home_replies.on_silence(|node| silent.contains(&node));
         self.send_to_fallbacks(reachability)
     }
 
@@ -299,7 +299,8 @@ impl WriteMachine {
         // timestamp is above every strict write that has completed.
         if self.round == WriteRound::First
             && let Some(above) = self.superseding_timestamp()
-            && (self.majority_replied_now() || !self.homes.any(|reply| *reply == Reply::Pending))
+            && (self.majority_replied_now()
+                || !self.home_replies.any(|reply| *reply == Reply::Pending))
         {
             return WriteState::Restamp { above };
         }
@@ -312,7 +313,7 @@ impl WriteMachine {
             reply => !matches!(reply, Reply::Failed(_)),
         };
         let is_other_copy =
-            |hint: &WriteHint| !self.homes.get(hint.target).is_some_and(may_have_copy);
+            |hint: &WriteHint| !self.home_replies.get(hint.target).is_some_and(may_have_copy);
         if self.has_enough_copies(may_have_copy, is_other_copy) || self.awaits_last_rejections() {
             WriteState::Waiting
         } else {
@@ -341,7 +342,7 @@ impl WriteMachine {
         excluded: &[NodeNum],
         reachability: ReachabilityOf<'_>,
     ) -> SmallVec<[WriteToSend; 4]> {
-        self.homes.placement = Arc::clone(&to);
+        self.home_replies.placement = Arc::clone(&to);
         self.restart_round(
             |n, reply| *reply == ACKED && to.is_home(n) && !excluded.contains(&n),
             reachability,
@@ -354,7 +355,7 @@ impl WriteMachine {
         reachability: ReachabilityOf<'_>,
     ) -> SmallVec<[WriteToSend; 4]> {
         self.maybe_stored = self.maybe_stored();
-        self.homes.retain(keep_reply);
+        self.home_replies.retain(keep_reply);
         self.hints = WriteHints::default();
         self.start(reachability)
     }
@@ -364,7 +365,7 @@ impl WriteMachine {
     fn awaits_last_rejections(&self) -> bool {
         self.failed_only_from_full_disks()
             && self.has_pending_replies()
-            && self.homes.is_rejected_by_all() != Some(false)
+            && self.home_replies.is_rejected_by_all() != Some(false)
             && !self.hints.possibly_stored().any(|hint| hint.is_stored)
     }
 
@@ -376,17 +377,21 @@ impl WriteMachine {
         hint_counts: impl Fn(&WriteHint) -> bool,
     ) -> bool {
         let hints = |set: &WriteSet| {
-            self.hints.count_holders(set, |h| h.counted && hint_counts(h), |n| self.has_acked(n))
+            self.hints.count_holders(
+                set,
+                |h| h.counts_toward_quorum && hint_counts(h),
+                |n| self.has_acked(n),
+            )
         };
-        self.homes.meets_with(self.level, counts, hints)
+        self.home_replies.meets_with(self.level, counts, hints)
     }
 
     fn has_acked(&self, node: NodeNum) -> bool {
-        self.homes.get(node) == Some(&ACKED)
+        self.home_replies.get(node) == Some(&ACKED)
     }
 
     fn majority_replied_now(&self) -> bool {
-        self.homes.state() == QuorumState::Met
+        self.home_replies.state() == QuorumState::Met
     }
 
     /// Returns the timestamp that a retry must exceed, if any replica has reported one.
@@ -394,12 +399,12 @@ impl WriteMachine {
         let above = |(_, reply): (_, &WriteReply)| {
             if let WriteReply::NeedsTimestampAbove(hlc) = reply { Some(*hlc) } else { None }
         };
-        self.homes.received().filter_map(above).max()
+        self.home_replies.received().filter_map(above).max()
     }
 
     /// Whether some reply is still missing.
     pub fn has_pending_replies(&self) -> bool {
-        self.homes.any(Reply::may_still_arrive) || self.hints.has_pending_replies()
+        self.home_replies.any(Reply::may_still_arrive) || self.hints.has_pending_replies()
     }
 
     /// Returns best-effort hints for the home replicas that have neither a copy nor a hint. Call it
@@ -413,9 +418,9 @@ impl WriteMachine {
         reachability: ReachabilityOf<'_>,
     ) -> SmallVec<[WriteToSend; 4]> {
         let has_no_hint =
-            |n: NodeNum| !self.hints.sent.iter().any(|h| h.target == n && h.is_stored);
+            |n: NodeNum| !self.hints.sent_hints.iter().any(|h| h.target == n && h.is_stored);
         let missing = self
-            .homes
+            .home_replies
             .iter()
             .filter(|(n, reply)| !matches!(reply, Reply::Given(_)) && has_no_hint(*n))
             .filter(|(_, reply)| !reply.is_prefix_full());
@@ -435,15 +440,18 @@ impl WriteMachine {
 
     /// Returns the home replicas that have the write on disk.
     pub fn acked(&self) -> impl Iterator<Item = NodeNum> + '_ {
-        self.homes.iter().filter(|(_, reply)| **reply == ACKED).map(|(n, _)| n)
+        self.home_replies.iter().filter(|(_, reply)| **reply == ACKED).map(|(n, _)| n)
     }
 
     /// Returns how many copies count toward the quorum. With two write sets, this is the smaller
     /// count.
     pub fn copy_count(&self) -> usize {
         let copies_in = |set: &WriteSet| {
-            let hints =
-                self.hints.count_holders(set, |h| h.counted && h.is_stored, |n| self.has_acked(n));
+            let hints = self.hints.count_holders(
+                set,
+                |h| h.counts_toward_quorum && h.is_stored,
+                |n| self.has_acked(n),
+            );
             hints + self.acked().filter(|node| set.contains(node)).count()
         };
         self.placement().write_sets.iter().map(copies_in).min().unwrap_or(0)
@@ -453,7 +461,7 @@ impl WriteMachine {
     /// acknowledged later are left out.
     pub fn stored_hints(&self) -> impl Iterator<Item = (NodeNum, NodeNum)> + '_ {
         self.hints
-            .sent
+            .sent_hints
             .iter()
             .filter(|h| h.is_stored && !self.has_acked(h.target))
             .map(|h| (h.target, h.holder))
@@ -472,7 +480,7 @@ impl WriteMachine {
 
     /// Whether a majority of the home replicas in every write set has the write on disk.
     pub fn majority_acked(&self) -> bool {
-        self.homes.meets(Level::Quorum, |reply| *reply == ACKED)
+        self.home_replies.meets_level(Level::Quorum, |reply| *reply == ACKED)
     }
 
     /// Whether some replica may have this write, under its first or its second timestamp.
@@ -483,7 +491,7 @@ impl WriteMachine {
             reply => reply.may_still_arrive() || matches!(reply, Reply::Given(_)),
         };
         self.maybe_stored
-            || self.homes.any(may_have_copy)
+            || self.home_replies.any(may_have_copy)
             || self.hints.possibly_stored().next().is_some()
     }
 
@@ -491,12 +499,12 @@ impl WriteMachine {
     pub fn failures(&self) -> Vec<(NodeNum, ReplyError)> {
         let is_newer =
             |_, reply: &_| (*reply != WriteReply::Acked).then_some(ReplyError::NewerVersion);
-        [self.homes.failures(is_newer), self.hints.refused.clone()].concat()
+        [self.home_replies.failures(is_newer), self.hints.failed_fallbacks.clone()].concat()
     }
 
     /// Whether every home replica without a copy reported a full disk.
     pub fn failed_only_from_full_disks(&self) -> bool {
-        self.homes.failed_only_from_full_disks(|reply| *reply == ACKED)
+        self.home_replies.failed_only_from_full_disks(|reply| *reply == ACKED)
     }
 
     // ----------------------------------------------------------------------------------- fallbacks
@@ -527,25 +535,30 @@ impl WriteMachine {
         reachability: ReachabilityOf<'_>,
     ) -> SmallVec<[WriteToSend; 4]> {
         let mut requests = SmallVec::new();
-        if !self.level.counts_fallbacks() || !self.homes.any(Reply::needs_fallback) {
+        if !self.level.counts_fallbacks() || !self.home_replies.any(Reply::needs_fallback) {
             return requests;
         }
 
         // Count hints toward the quorum only if the home replicas cannot form one by themselves,
         // even when all pending requests succeed.
-        let counted =
-            !self.homes.meets(self.level, |reply| *reply == ACKED || *reply == Reply::Pending);
-        let targets: SmallVec<[NodeNum; 4]> =
-            self.homes.iter().filter(|(_, reply)| reply.needs_fallback()).map(|(n, _)| n).collect();
+        let counted = !self
+            .home_replies
+            .meets_level(self.level, |reply| *reply == ACKED || *reply == Reply::Pending);
+        let targets: SmallVec<[NodeNum; 4]> = self
+            .home_replies
+            .iter()
+            .filter(|(_, reply)| reply.needs_fallback())
+            .map(|(n, _)| n)
+            .collect();
 
         for target in targets {
-            let existing = self.hints.sent.iter().position(|h| h.target == target);
+            let existing = self.hints.sent_hints.iter().position(|h| h.target == target);
             let to = match existing {
-                Some(i) if self.hints.sent[i].counted || !counted => continue,
+                Some(i) if self.hints.sent_hints[i].counts_toward_quorum || !counted => continue,
                 // The quorum now depends on this hint, so tell its holder not to let it expire.
                 Some(i) => {
-                    let uncounted = self.hints.sent.remove(i);
-                    self.hints.promoted.push(uncounted);
+                    let uncounted = self.hints.sent_hints.remove(i);
+                    self.hints.promoted_hints.push(uncounted);
                     uncounted.holder
                 }
                 None => match self.choose_fallback(target, counted, reachability) {
@@ -553,7 +566,12 @@ impl WriteMachine {
                     None => continue,
                 },
             };
-            self.hints.sent.push(WriteHint { target, holder: to, counted, is_stored: false });
+            self.hints.sent_hints.push(WriteHint {
+                target,
+                holder: to,
+                counts_toward_quorum: counted,
+                is_stored: false,
+            });
             requests.push(WriteToSend::Hint { to, target, counted });
         }
         requests
@@ -568,7 +586,7 @@ impl WriteMachine {
     ) -> Option<NodeNum> {
         // Prefer a fallback that does not hold a hint for this write yet, because two hints on the
         // same node count as only one copy.
-        let busy = |n: NodeNum| self.hints.sent.iter().any(|h| h.holder == n);
+        let busy = |n: NodeNum| self.hints.sent_hints.iter().any(|h| h.holder == n);
         let free = self.fallbacks(reachability).find(|n| !busy(*n));
 
         // While the slot moves, a new replica can stand in for an old one.

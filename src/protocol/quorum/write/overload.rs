@@ -16,10 +16,10 @@ impl WriteMachine {
     /// Resends the write to the home replicas that were overloaded. They have not stored anything,
     /// so the round continues, and all other replies still count.
     pub fn retry_overloaded(&mut self) -> SmallVec<[WriteToSend; 4]> {
-        let overloaded = self.homes.iter().filter(|(_, reply)| reply.is_overloaded());
+        let overloaded = self.home_replies.iter().filter(|(_, reply)| reply.is_overloaded());
         let nodes: SmallVec<[NodeNum; 4]> = overloaded.map(|(node, _)| node).collect();
         for &node in &nodes {
-            self.homes.set(node, Reply::Overdue);
+            self.home_replies.set(node, Reply::Overdue);
         }
         nodes.into_iter().map(|to| WriteToSend::Write { to }).collect()
     }

@@ -16,7 +16,7 @@ use crate::register::results::ResultHistoryBuilder;
 /// The combined effect of a batch of operations. It is tentative until a majority has accepted it.
 pub(super) struct Decision {
     /// The resulting record. An expired value has been replaced by its tombstone.
-    pub(super) current: Option<Record>,
+    pub(super) current_record: Option<Record>,
     pub(super) has_written: bool,
     pub(super) recent_results: IdempotencyHistory,
     pub(super) verdicts: Vec<Verdict>,
@@ -25,11 +25,11 @@ pub(super) struct Decision {
 impl ProposerMachine {
     pub(super) fn decide(&mut self, state: &PromisedState<'_>, now: MedianTime) -> Decision {
         let expiry_tombstone =
-            state.base().and_then(|r| r.tombstone_if_expired(now.earlier, &self.key));
-        let mut current = expiry_tombstone.or_else(|| state.base().cloned());
-        let base_version = current.as_ref().map(|record| record.version);
+            state.base_record().and_then(|r| r.tombstone_if_expired(now.earlier, &self.key));
+        let mut current_record = expiry_tombstone.or_else(|| state.base_record().cloned());
+        let base_version = current_record.as_ref().map(|record| record.version);
 
-        let ttl_from = *self.ttl_from.get_or_insert(now.later);
+        let ttl_from = *self.ttl_starts_at.get_or_insert(now.later);
         let until_ms =
             self.result_retention_ms.map_or(0, |retention_ms| now.later.ms() + retention_ms);
         let mut results = ResultHistoryBuilder::new(state, now.earlier);
@@ -42,7 +42,7 @@ impl ProposerMachine {
                 continue;
             }
 
-            let verdict = self.apply(proposal, &mut current, state, ttl_from);
+            let verdict = self.apply(proposal, &mut current_record, state, ttl_from);
             if let Some(result) = idempotency_record(proposal, &verdict, until_ms) {
                 results.add(result);
                 capacity_left -= 1;
@@ -50,8 +50,8 @@ impl ProposerMachine {
             verdicts.push(verdict);
         }
 
-        let has_written = current.as_ref().map(|record| record.version) != base_version;
-        Decision { current, has_written, recent_results: results.finish(), verdicts }
+        let has_written = current_record.as_ref().map(|record| record.version) != base_version;
+        Decision { current_record, has_written, recent_results: results.finish(), verdicts }
     }
 
     /// Returns a verdict if the operation must not be evaluated, for example because it is a retry.
@@ -85,7 +85,7 @@ impl ProposerMachine {
         }
     }
 
-    /// Evaluates the operation's condition. If it holds, replaces `current` with the new record.
+    /// Evaluates the operation's condition. If it holds, makes the new record the current one.
     fn apply(
         &self,
         proposal: &Proposal,
@@ -113,7 +113,7 @@ impl ProposerMachine {
         let Some(version) = previous.next_conditional() else { return Verdict::Exhausted };
 
         // Keep write times monotonic, even if our clock is behind the previous writer's.
-        let written = current.as_ref().map_or(self.written, |r| r.written.max(self.written));
+        let written = current.as_ref().map_or(self.written_at, |r| r.written.max(self.written_at));
         let written = written.max(version.hlc);
 
         let created = live.is_none();

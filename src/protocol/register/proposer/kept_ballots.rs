@@ -37,6 +37,7 @@ impl ProposerMachine {
     /// A purge synchronizes the replicas only up to its floor. That is safe only if an old ballot,
     /// from below the floor, never proposes a record that is newer than the floor.
     pub(super) fn is_reused_ballot_stale(&self, state: &PromisedState<'_>) -> bool {
-        self.is_ballot_reused && state.base().is_some_and(|base| base.version.hlc > self.ballot.hlc)
+        self.is_ballot_reused
+            && state.base_record().is_some_and(|base| base.version.hlc > self.ballot.hlc)
     }
 }

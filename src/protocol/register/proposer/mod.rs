@@ -114,12 +114,12 @@ pub struct ProposerMachine {
     /// Whether `ballot` is from an earlier operation.
     is_ballot_reused: bool,
     /// The time of the write: the timestamp that was issued for the first ballot.
-    written: Hlc,
+    written_at: Hlc,
     /// The time at which TTLs start. Retries reuse it, so that a version always has the same
     /// expiry.
-    ttl_from: Option<Hlc>,
+    ttl_starts_at: Option<Hlc>,
     ballot_count: u32,
-    round: ProposerPhase,
+    phase: ProposerPhase,
     sent_accepts: Vec<SentAccept>,
     /// The key's record after this ballot's operations, or `None` if they have not been evaluated.
     /// A ballot that only finishes an earlier proposal does not evaluate them.
@@ -127,7 +127,7 @@ pub struct ProposerMachine {
     /// The highest competing ballot that a replica has reported.
     preempted_by: Option<Ballot>,
     /// The replicas that acknowledged the last failed round, for use in error reports.
-    acked: Vec<NodeNum>,
+    acked_by: Vec<NodeNum>,
     failures: Vec<(NodeNum, ReplyError)>,
 }
 
@@ -154,14 +154,14 @@ impl ProposerMachine {
             ballot: Ballot::default(),
             spare_ballot: Ballot::default(),
             is_ballot_reused: false,
-            written: Hlc::ZERO,
-            ttl_from: None,
+            written_at: Hlc::ZERO,
+            ttl_starts_at: None,
             ballot_count: 0,
-            round: ProposerPhase::Idle,
+            phase: ProposerPhase::Idle,
             sent_accepts: Vec::new(),
             current_record: None,
             preempted_by: None,
-            acked: Vec::new(),
+            acked_by: Vec::new(),
             failures: Vec::new(),
         }
     }
@@ -210,7 +210,7 @@ impl ProposerMachine {
         reachability: ReachabilityOf<'_>,
     ) -> ProposerStep {
         if self.ballot_count == 0 {
-            self.written = next.hlc;
+            self.written_at = next.hlc;
         }
         self.spare_ballot = next;
         self.is_ballot_reused = false;
@@ -221,7 +221,7 @@ impl ProposerMachine {
         // Ask the home replicas for a promise. Fallbacks never vote, since majorities must overlap.
         let mut replies = Replies::new(Arc::clone(&self.placement));
         let to = replies.start(reachability);
-        self.round = ProposerPhase::Prepare(replies);
+        self.phase = ProposerPhase::Prepare(replies);
         let results_of = self.proposals.iter().filter_map(|p| Some(p.idempotency?.key)).collect();
         self.send_or_fail(to, ReplicaRequest::Prepare { key: self.key.clone(), ballot, results_of })
     }
@@ -229,7 +229,7 @@ impl ProposerMachine {
     /// Abandons the current round. The next ballot goes to the replicas of the new topology.
     pub fn move_to(&mut self, placement: Arc<Placement>) {
         self.placement = placement;
-        self.round = ProposerPhase::Idle;
+        self.phase = ProposerPhase::Idle;
     }
 
     /// Handles a home replica's reply. `now` is used to check for expiry and to start a `ttl`.
@@ -246,7 +246,7 @@ impl ProposerMachine {
         }
 
         // Count the reply toward the current round.
-        let (state, needs_slow_replica) = match &mut self.round {
+        let (state, needs_slow_replica) = match &mut self.phase {
             ProposerPhase::Prepare(replies) => {
                 let promise = match reply {
                     Ok(ReplicaReply::Promised(promise)) => Reply::Given(promise),
@@ -284,7 +284,7 @@ impl ProposerMachine {
             }
             QuorumState::Waiting => ProposerStep::Wait,
             QuorumState::Failed => self.on_majority_lost(),
-            QuorumState::Met if matches!(self.round, ProposerPhase::Prepare(_)) => {
+            QuorumState::Met if matches!(self.phase, ProposerPhase::Prepare(_)) => {
                 self.evaluate_replies(now, reachability)
             }
             QuorumState::Met => self.on_chosen(reachability),
@@ -297,7 +297,7 @@ impl ProposerMachine {
         acked: Result<Vec<NodeNum>, Vec<(NodeNum, ReplyError)>>,
     ) -> ProposerStep {
         let ProposerPhase::Write { mut verdicts } =
-            std::mem::replace(&mut self.round, ProposerPhase::Idle)
+            std::mem::replace(&mut self.phase, ProposerPhase::Idle)
         else {
             return ProposerStep::Wait;
         };
@@ -345,11 +345,11 @@ impl ProposerMachine {
     }
 
     fn last_replies(&self) -> (Vec<NodeNum>, Vec<(NodeNum, ReplyError)>) {
-        match &self.round {
+        match &self.phase {
             ProposerPhase::Prepare(replies) => replies.received_and_failed(),
             ProposerPhase::Accept { replies, .. } => replies.received_and_failed(),
             ProposerPhase::Idle | ProposerPhase::Write { .. } => {
-                (self.acked.clone(), self.failures.clone())
+                (self.acked_by.clone(), self.failures.clone())
             }
         }
     }
@@ -363,7 +363,7 @@ impl ProposerMachine {
         reachability: ReachabilityOf<'_>,
     ) -> ProposerStep {
         let ProposerPhase::Prepare(replies) =
-            std::mem::replace(&mut self.round, ProposerPhase::Idle)
+            std::mem::replace(&mut self.phase, ProposerPhase::Idle)
         else {
             return ProposerStep::Wait;
         };
@@ -387,19 +387,19 @@ impl ProposerMachine {
         if decision.verdicts.iter().all(|verdict| matches!(verdict, Verdict::Unknown { .. })) {
             return ProposerStep::Done(decision.verdicts);
         }
-        self.current_record = Some(decision.current.clone());
+        self.current_record = Some(decision.current_record.clone());
         if !self.needs_accept(&state, &decision) {
             return self.finish_without_accept(&state, decision.verdicts);
         }
 
         // 4. Ask the replicas to accept the resulting state.
-        let Decision { current, has_written, recent_results: recent, verdicts } = decision;
+        let Decision { current_record, has_written, recent_results: recent, verdicts } = decision;
         // If the record is unchanged, keep its operation ID, so that the proposer that wrote the
         // record can still recognize it. If we used our own ID, a retry could mistake the record
         // for our write, even though our condition failed.
-        let origin = state.base_state().filter(|a| a.record == current);
+        let origin = state.base_state().filter(|a| a.record == current_record);
         let op = if has_written { self.new_op_id() } else { origin.map_or(NO_OPERATION, |a| a.op) };
-        let accepted = Accepted { ballot: self.ballot, op, record: current, recent };
+        let accepted = Accepted { ballot: self.ballot, op, record: current_record, recent };
         self.start_accept_round(accepted, has_written, verdicts, reachability)
     }
 
@@ -411,7 +411,7 @@ impl ProposerMachine {
             || self.proposals.iter().any(|proposal| proposal.idempotency.is_some())
             || self.may_have_written_any()
             || state.has_unapplied_accept()
-            || decision.current.as_ref().is_some_and(is_expiry_pending)
+            || decision.current_record.as_ref().is_some_and(is_expiry_pending)
     }
 
     /// Returns a unique ID for an accept request. The version cannot serve as the ID, because two
@@ -428,12 +428,12 @@ impl ProposerMachine {
         state: &PromisedState<'_>,
         verdicts: Vec<Verdict>,
     ) -> ProposerStep {
-        let Some(record) = state.row else { return ProposerStep::Done(verdicts) };
+        let Some(record) = state.newest_record else { return ProposerStep::Done(verdicts) };
         if state.is_unanimous() {
             return ProposerStep::Done(verdicts);
         }
 
-        self.round = ProposerPhase::Write { verdicts };
+        self.phase = ProposerPhase::Write { verdicts };
         ProposerStep::Write { record: record.clone(), have: state.holders(record) }
     }
 
@@ -451,7 +451,7 @@ impl ProposerMachine {
         reachability: ReachabilityOf<'_>,
     ) -> ProposerStep {
         let op = state.accepted.map_or(NO_OPERATION, |a| a.op);
-        let record = state.base().cloned();
+        let record = state.base_record().cloned();
         let recent = state.recent_results().clone();
         let accepted = Accepted { ballot: self.ballot, op, record, recent };
         self.start_accept_round(accepted, false, verdicts, reachability)
@@ -480,7 +480,7 @@ impl ProposerMachine {
         let accepted = Box::new(accepted);
         let request =
             ReplicaRequest::Accept { key, accepted: accepted.clone(), next: self.spare_ballot };
-        self.round = ProposerPhase::Accept { replies, accepted, verdicts };
+        self.phase = ProposerPhase::Accept { replies, accepted, verdicts };
         self.send_or_fail(to, request)
     }
 
@@ -488,7 +488,7 @@ impl ProposerMachine {
     /// results for idempotency keys, the replicas are first asked to store the older ones
     /// separately.
     fn on_chosen(&mut self, reachability: ReachabilityOf<'_>) -> ProposerStep {
-        match &self.round {
+        match &self.phase {
             ProposerPhase::Accept { accepted, .. } if !accepted.recent.overflow().is_empty() => {
                 let key = self.key.clone();
                 let results = accepted.recent.overflow().to_vec();
@@ -502,14 +502,14 @@ impl ProposerMachine {
     /// Starts writing the chosen record to the replicas, which makes it visible to ordinary reads.
     pub fn start_write_round(&mut self) -> ProposerStep {
         let ProposerPhase::Accept { accepted, verdicts, .. } =
-            std::mem::replace(&mut self.round, ProposerPhase::Idle)
+            std::mem::replace(&mut self.phase, ProposerPhase::Idle)
         else {
             return ProposerStep::Wait;
         };
 
         match accepted.record {
             Some(record) => {
-                self.round = ProposerPhase::Write { verdicts };
+                self.phase = ProposerPhase::Write { verdicts };
                 ProposerStep::Write { record, have: SmallVec::new() }
             }
             None => ProposerStep::Done(verdicts),
@@ -528,7 +528,7 @@ impl ProposerMachine {
     /// has already sent an accept, and gives up otherwise.
     fn on_majority_lost(&mut self) -> ProposerStep {
         if self.may_have_written_any() {
-            (self.acked, self.failures) = self.last_replies();
+            (self.acked_by, self.failures) = self.last_replies();
         } else if self.preempted_by < Some(self.ballot) {
             return ProposerStep::Done(self.give_up());
         }
@@ -537,7 +537,7 @@ impl ProposerMachine {
 
     /// Backs off before a retry, so that competing proposers do not keep preempting each other.
     fn back_off(&mut self) -> ProposerStep {
-        self.round = ProposerPhase::Idle;
+        self.phase = ProposerPhase::Idle;
         if self.ballot_count >= BALLOTS_PER_OPERATION_MAX && !self.may_have_written_any() {
             return ProposerStep::Done(self.give_up());
         }

@@ -25,25 +25,25 @@ enum PathStep {
 /// The state of a shortest-path search: the cheapest paths found so far, and the steps to expand.
 struct PathSearch {
     /// For each step, the cost of the cheapest path to it, and the step before it.
-    cheapest: Vec<Option<(i32, Option<PathStep>)>>,
+    cheapest_paths: Vec<Option<(i32, Option<PathStep>)>>,
     /// For each zone, the highest known cost of reaching one of its members. A path that costs at
     /// least this much cannot improve on any of them, so the search skips it.
     zone_cost_bound: Vec<i32>,
     slots: usize,
-    zones: usize,
+    zone_count: usize,
     queue: VecDeque<PathStep>,
 }
 
 impl PathSearch {
     fn new(layout: &Layout) -> Self {
-        let slots = layout.homes.len();
-        let zones = layout.copies_per_zone_max.len();
-        let steps = slots + slots * zones + layout.quota.len();
+        let slots = layout.homes_by_slot.len();
+        let zone_count = layout.copies_per_zone_max.len();
+        let steps = slots + slots * zone_count + layout.quota_by_member.len();
         Self {
-            cheapest: vec![None; steps],
-            zone_cost_bound: vec![i32::MAX; zones],
+            cheapest_paths: vec![None; steps],
+            zone_cost_bound: vec![i32::MAX; zone_count],
             slots,
-            zones,
+            zone_count,
             queue: VecDeque::new(),
         }
     }
@@ -51,20 +51,20 @@ impl PathSearch {
     fn index(&self, step: PathStep) -> usize {
         match step {
             PathStep::Slot(slot) => slot,
-            PathStep::Zone(slot, zone) => self.slots + slot * self.zones + zone,
-            PathStep::Member(member) => self.slots + self.slots * self.zones + member,
+            PathStep::Zone(slot, zone) => self.slots + slot * self.zone_count + zone,
+            PathStep::Member(member) => self.slots + self.slots * self.zone_count + member,
         }
     }
 
     fn cost(&self, step: PathStep) -> Option<i32> {
-        self.cheapest[self.index(step)].map(|(cost, _)| cost)
+        self.cheapest_paths[self.index(step)].map(|(cost, _)| cost)
     }
 
     /// Records a path to `step` if it is the cheapest so far, and queues that step for expansion.
     fn relax(&mut self, step: PathStep, cost: i32, predecessor: Option<PathStep>) {
         if self.cost(step).is_none_or(|known| cost < known) {
             let index = self.index(step);
-            self.cheapest[index] = Some((cost, predecessor));
+            self.cheapest_paths[index] = Some((cost, predecessor));
             self.queue.push_back(step);
         }
     }
@@ -74,8 +74,9 @@ impl Layout {
     /// Tries to assign one missing copy of any slot to a member that already has the slot's data.
     /// Other slots may be reassigned too, as long as no data moves. Returns whether it succeeded.
     pub(super) fn assign_copy_to_previous_owner(&mut self) -> bool {
-        let incomplete_slots: Vec<usize> =
-            (0..self.homes.len()).filter(|slot| self.homes[*slot].len() < self.copies).collect();
+        let incomplete_slots: Vec<usize> = (0..self.homes_by_slot.len())
+            .filter(|slot| self.homes_by_slot[*slot].len() < self.copies_per_slot)
+            .collect();
         self.apply_cheapest_path(&incomplete_slots, 0)
     }
 
@@ -104,7 +105,9 @@ impl Layout {
                     self.expand_zone(&mut paths, slot, zone, cost, min_cost > 0);
                 }
                 // A member with free quota completes a path.
-                PathStep::Member(member) if self.load[member] < self.quota[member] => {
+                PathStep::Member(member)
+                    if self.load_by_member[member] < self.quota_by_member[member] =>
+                {
                     if best.is_none_or(|(best_cost, _)| cost < best_cost) {
                         best = Some((cost, step));
                     }
@@ -117,7 +120,7 @@ impl Layout {
         }
 
         let Some((_, last)) = best else { return false };
-        self.apply(&paths, last);
+        self.apply_path(&paths, last);
         true
     }
 
@@ -145,7 +148,7 @@ impl Layout {
 
         // A previous owner still has the data, so returning the slot to it is free.
         let is_candidate =
-            |m: &usize| self.zone_by_member[*m] == zone && !self.homes[slot].contains(m);
+            |m: &usize| self.zone_by_member[*m] == zone && !self.homes_by_slot[slot].contains(m);
         for member in self.previous_homes[slot].iter().copied().filter(is_candidate) {
             paths.relax(PathStep::Member(member), cost, from);
         }
@@ -165,7 +168,7 @@ impl Layout {
     /// Extends a path to every slot that the member could give up to stay within its quota.
     fn expand_full_member(&self, paths: &mut PathSearch, member: usize, cost: i32) {
         let from = Some(PathStep::Member(member));
-        for (slot, homes) in self.homes.iter().enumerate() {
+        for (slot, homes) in self.homes_by_slot.iter().enumerate() {
             if homes.contains(&member) {
                 let refund = i32::from(!self.previous_homes[slot].contains(&member));
                 paths.relax(PathStep::Zone(slot, self.zone_by_member[member]), cost - refund, from);
@@ -173,11 +176,11 @@ impl Layout {
         }
     }
 
-    fn apply(&mut self, paths: &PathSearch, last: PathStep) {
+    fn apply_path(&mut self, paths: &PathSearch, last: PathStep) {
         let mut step = last;
-        while let Some((_, Some(predecessor))) = paths.cheapest[paths.index(step)] {
+        while let Some((_, Some(predecessor))) = paths.cheapest_paths[paths.index(step)] {
             match (predecessor, step) {
-                (PathStep::Zone(slot, _), PathStep::Member(member)) => self.add(slot, member),
+                (PathStep::Zone(slot, _), PathStep::Member(member)) => self.add_copy(slot, member),
                 (PathStep::Member(member), PathStep::Zone(slot, _)) => self.remove(slot, member),
                 _ => {}
             }

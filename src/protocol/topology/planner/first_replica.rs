@@ -16,8 +16,8 @@ impl Layout {
     /// Transfers the role of first replica from a member that is first in too many slots to one
     /// that is first in too few. Returns false if that is not possible.
     fn shift_first_replica(&mut self) -> bool {
-        let mut first_in = vec![Vec::new(); self.quota.len()];
-        for (slot, homes) in self.homes.iter().enumerate() {
+        let mut first_in = vec![Vec::new(); self.quota_by_member.len()];
+        for (slot, homes) in self.homes_by_slot.iter().enumerate() {
             if let Some(&first) = homes.first() {
                 first_in[first].push(slot);
             }
@@ -26,9 +26,12 @@ impl Layout {
         // A member should be first in `load / copies` slots. Its surplus is scaled by `copies` to
         // avoid fractions.
         let surplus: Vec<isize> = (0..first_in.len())
-            .map(|m| (first_in[m].len() * self.copies) as isize - self.load[m] as isize)
+            .map(|m| {
+                (first_in[m].len() * self.copies_per_slot) as isize
+                    - self.load_by_member[m] as isize
+            })
             .collect();
-        let one_slot = self.copies as isize;
+        let one_slot = self.copies_per_slot as isize;
         let Some(&min_surplus) = surplus.iter().min() else { return false };
 
         let mut donors: Vec<usize> =
@@ -63,15 +66,15 @@ impl Layout {
             if is_suitable(member) {
                 let mut recipient = member;
                 while let Some(&Some((slot, predecessor))) = came_from.get(&recipient) {
-                    self.homes[slot].retain(|m| *m != recipient);
-                    self.homes[slot].insert(0, recipient);
+                    self.homes_by_slot[slot].retain(|m| *m != recipient);
+                    self.homes_by_slot[slot].insert(0, recipient);
                     recipient = predecessor;
                 }
                 return true;
             }
 
             for &slot in &first_in[member] {
-                for &replica in &self.homes[slot][1..] {
+                for &replica in &self.homes_by_slot[slot][1..] {
                     if let Entry::Vacant(entry) = came_from.entry(replica) {
                         entry.insert(Some((slot, member)));
                         queue.push_back(replica);

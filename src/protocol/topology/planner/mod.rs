@@ -56,7 +56,11 @@ pub fn plan(members: &[Member], rf: u8, current: Option<&[Vec<NodeNum>]>) -> Vec
     layout.add_missing_copies();
     layout.balance_first_replicas();
 
-    layout.homes.iter().map(|homes| homes.iter().map(|m| eligible[*m].node).collect()).collect()
+    layout
+        .homes_by_slot
+        .iter()
+        .map(|homes| homes.iter().map(|m| eligible[*m].node).collect())
+        .collect()
 }
 
 /// Returns the members that may own slots, and the number of copies of each slot.
@@ -91,23 +95,23 @@ pub fn fair_slot_counts(
 /// A ring that is being planned. Members are indexes into the list of those that may own slots.
 /// Zones are indexes, too.
 struct Layout {
-    copies: usize,
-    quota: Vec<usize>,
+    copies_per_slot: usize,
+    quota_by_member: Vec<usize>,
     /// Each member's node number, which is hashed together with the slot to break ties. Hashing
     /// gives the same result on every node, and avoids always grouping the same members together.
-    salt: Vec<u16>,
+    tie_break_salts: Vec<u16>,
     zone_by_member: Vec<usize>,
     /// How many copies of the same slot each zone may hold.
     copies_per_zone_max: Vec<usize>,
     zone_members: Vec<Vec<usize>>,
     /// The owners of each slot in the current ring.
     previous_homes: Vec<Vec<usize>>,
-    homes: Vec<Vec<usize>>,
-    load: Vec<usize>,
+    homes_by_slot: Vec<Vec<usize>>,
+    load_by_member: Vec<usize>,
 }
 
 impl Layout {
-    fn new(eligible: &[&Member], copies: usize, homes: Vec<Vec<usize>>) -> Self {
+    fn new(eligible: &[&Member], copies_per_slot: usize, homes_by_slot: Vec<Vec<usize>>) -> Self {
         let mut zones = BTreeMap::new();
         let zone_by_member: Vec<usize> = eligible
             .iter()
@@ -121,57 +125,58 @@ impl Layout {
             zone_members[*z].push(member);
         }
 
-        let mut load = vec![0; eligible.len()];
-        for &member in homes.iter().flatten() {
-            load[member] += 1;
+        let mut load_by_member = vec![0; eligible.len()];
+        for &member in homes_by_slot.iter().flatten() {
+            load_by_member[member] += 1;
         }
-        let quota = quota::quotas(&weights(eligible), &zone_members, copies, &load);
+        let quota_by_member =
+            quota::quotas(&weights(eligible), &zone_members, copies_per_slot, &load_by_member);
         let zone_max = zone_members
             .iter()
-            .map(|z| z.iter().map(|m| quota[*m]).sum::<usize>().div_ceil(Slot::COUNT))
+            .map(|z| z.iter().map(|m| quota_by_member[*m]).sum::<usize>().div_ceil(Slot::COUNT))
             .collect();
 
-        let salt = eligible.iter().map(|m| m.node.0).collect();
+        let tie_break_salts = eligible.iter().map(|m| m.node.0).collect();
         Self {
-            copies,
-            quota,
-            salt,
+            copies_per_slot,
+            quota_by_member,
+            tie_break_salts,
             zone_by_member,
             copies_per_zone_max: zone_max,
             zone_members,
-            previous_homes: homes.clone(),
-            homes,
-            load,
+            previous_homes: homes_by_slot.clone(),
+            homes_by_slot,
+            load_by_member,
         }
     }
 
     fn tie_breaker(&self, slot: usize, member: usize) -> u64 {
-        let [high, low] = self.salt[member].to_be_bytes();
+        let [high, low] = self.tie_break_salts[member].to_be_bytes();
         xxh3_64(&[slot as u8, high, low])
     }
 
     fn copies_in_zone(&self, slot: usize, zone: usize) -> usize {
-        self.homes[slot].iter().filter(|m| self.zone_by_member[**m] == zone).count()
+        self.homes_by_slot[slot].iter().filter(|m| self.zone_by_member[**m] == zone).count()
     }
 
-    fn add(&mut self, slot: usize, member: usize) {
-        self.homes[slot].push(member);
-        self.load[member] += 1;
+    fn add_copy(&mut self, slot: usize, member: usize) {
+        self.homes_by_slot[slot].push(member);
+        self.load_by_member[member] += 1;
     }
 
     fn remove(&mut self, slot: usize, member: usize) {
-        self.homes[slot].retain(|m| *m != member);
-        self.load[member] -= 1;
+        self.homes_by_slot[slot].retain(|m| *m != member);
+        self.load_by_member[member] -= 1;
     }
 
     /// Returns how far a member is over its quota, in slots.
     fn slots_over_quota(&self, member: usize) -> isize {
-        self.load[member] as isize - self.quota[member] as isize
+        self.load_by_member[member] as isize - self.quota_by_member[member] as isize
     }
 
     /// Removes copies that exceed a zone's limit, the replication factor or a member's quota.
     fn remove_excess_copies(&mut self) {
-        for slot in 0..self.homes.len() {
+        for slot in 0..self.homes_by_slot.len() {
             for zone in 0..self.copies_per_zone_max.len() {
                 while self.copies_in_zone(slot, zone) > self.copies_per_zone_max[zone] {
                     self.remove_one_replica(slot, |member, layout| {
@@ -179,16 +184,18 @@ impl Layout {
                     });
                 }
             }
-            while self.homes[slot].len() > self.copies {
+            while self.homes_by_slot[slot].len() > self.copies_per_slot {
                 self.remove_one_replica(slot, |_, _| true);
             }
         }
 
-        for member in 0..self.quota.len() {
-            let mut slots: Vec<usize> =
-                (0..self.homes.len()).filter(|s| self.homes[*s].contains(&member)).collect();
+        for member in 0..self.quota_by_member.len() {
+            let mut slots: Vec<usize> = (0..self.homes_by_slot.len())
+                .filter(|s| self.homes_by_slot[*s].contains(&member))
+                .collect();
             slots.sort_by_key(|slot| self.tie_breaker(*slot, member));
-            slots.truncate(self.load[member].saturating_sub(self.quota[member]));
+            slots
+                .truncate(self.load_by_member[member].saturating_sub(self.quota_by_member[member]));
             for slot in slots {
                 self.remove(slot, member);
             }
@@ -197,7 +204,7 @@ impl Layout {
 
     /// Takes the slot away from the candidate that is furthest over its quota.
     fn remove_one_replica(&mut self, slot: usize, is_candidate: impl Fn(usize, &Self) -> bool) {
-        let fullest = self.homes[slot]
+        let fullest = self.homes_by_slot[slot]
             .iter()
             .copied()
             .filter(|m| is_candidate(*m, self))
@@ -211,14 +218,14 @@ impl Layout {
     fn add_missing_copies(&mut self) {
         while self.assign_copy_to_previous_owner() {}
 
-        for slot in 0..self.homes.len() {
-            while self.homes[slot].len() < self.copies
+        for slot in 0..self.homes_by_slot.len() {
+            while self.homes_by_slot[slot].len() < self.copies_per_slot
                 && (self.place_copy(slot) || self.place_by_moving_others(slot))
             {}
         }
 
         // Previous owners keep their order, and new ones come last.
-        for (homes, previous_homes) in self.homes.iter_mut().zip(&self.previous_homes) {
+        for (homes, previous_homes) in self.homes_by_slot.iter_mut().zip(&self.previous_homes) {
             homes.sort_by_key(|m| {
                 previous_homes.iter().position(|before| before == m).unwrap_or(usize::MAX)
             });
@@ -231,17 +238,18 @@ impl Layout {
     /// they alone would absorb the load when one of them fails.
     fn place_copy(&mut self, slot: usize) -> bool {
         let fits = |m: &usize| {
-            self.load[*m] < self.quota[*m]
-                && !self.homes[slot].contains(m)
+            self.load_by_member[*m] < self.quota_by_member[*m]
+                && !self.homes_by_slot[slot].contains(m)
                 && self.copies_in_zone(slot, self.zone_by_member[*m])
                     < self.copies_per_zone_max[self.zone_by_member[*m]]
         };
-        let chosen = (0..self.quota.len()).filter(fits).max_by_key(|m| {
-            (self.quota[*m] - self.load[*m]) as u64 * (self.tie_breaker(slot, *m) >> 32)
+        let chosen = (0..self.quota_by_member.len()).filter(fits).max_by_key(|m| {
+            (self.quota_by_member[*m] - self.load_by_member[*m]) as u64
+                * (self.tie_breaker(slot, *m) >> 32)
         });
 
         let Some(member) = chosen else { return false };
-        self.add(slot, member);
+        self.add_copy(slot, member);
         true
     }
 }

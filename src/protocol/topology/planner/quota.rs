@@ -19,7 +19,7 @@ pub(super) fn quotas(
 ) -> Vec<usize> {
     let mut quotas = vec![0; weights.len()];
     for pool in group_zones_into_pools(weights, zones, copies) {
-        pool.round(weights, owned, &mut quotas);
+        pool.round_shares(weights, owned, &mut quotas);
     }
     quotas
 }
@@ -113,7 +113,7 @@ impl ZonePool<'_> {
     }
 
     /// Rounds the shares in this pool to whole slots, and stores them in `quotas`.
-    fn round(&self, weights: &[u64], owned: &[usize], quotas: &mut [usize]) {
+    fn round_shares(&self, weights: &[u64], owned: &[usize], quotas: &mut [usize]) {
         let shares = self.shares(weights);
         let unit = shares.weight.max(1);
         let mut copies_left = self.copies;

@@ -226,7 +226,10 @@ fn cursor_is_valid_while_every_slot_is_covered() {
 
     let few = Cursor { places: vec![(NodeNum(1), LogPosition::default())], ..cursor.clone() };
     assert!(matches!(resumed(&few), Err(WatchGone::Forgotten(_))));
-    assert_eq!(resumed(&Cursor { cluster: 1, ..cursor.clone() }).unwrap_err(), WatchGone::Foreign);
+    assert_eq!(
+        resumed(&Cursor { cluster: 1, ..cursor.clone() }).unwrap_err(),
+        WatchGone::ForeignCluster
+    );
     let other = WatchMachine::new(ring(2, 3, 2), all_slots(), Some(&cursor)).unwrap_err();
     assert_eq!(other, WatchGone::Epoch { from: Epoch(1), to: Epoch(2) });
 }

@@ -55,7 +55,7 @@ pub(crate) const RESTORING_FILE: &str = "restoring";
 /// The temporary copy for a backup in progress. If a crash leaves it behind, startup deletes it.
 const BACKUP_FILE: &str = "backup.tmp";
 
-/// Releases with at least this schema version always write [`LastRun::logged`].
+/// Releases with at least this schema version always write [`LastRun::had_wal_content`].
 const FIRST_SCHEMA_WITH_WAL_FLAG: u32 = 7;
 
 /// How the last process to use the directory exited, and what state it left behind.
@@ -69,10 +69,12 @@ pub(super) struct LastRun {
     /// shutdown empties the log, so finding it empty after a crash means that data was lost.
     /// Releases with a schema older than [`FIRST_SCHEMA_WITH_WAL_FLAG`] do not write this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) logged: Option<bool>,
+    #[serde(rename = "logged")]
+    pub(super) had_wal_content: Option<bool>,
     /// The schema version when the database was last opened. Any other version indicates damage.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(super) schema: Option<u32>,
+    #[serde(rename = "schema")]
+    pub(super) schema_version: Option<u32>,
     /// Any damage that was found while the node was serving.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) damage: Option<String>,
@@ -263,12 +265,12 @@ impl DataDir {
             return Ok(Some(damage.clone()));
         }
 
-        let log_lost = match last_run.logged {
+        let log_lost = match last_run.had_wal_content {
             Some(true) => !is_non_empty(&self.wal_path())?,
             // An older release removed the `logged` field when it tried to open this database and
             // rejected the schema. SQLite checkpointed the log before deleting it, so no data was
             // lost.
-            None if last_run.schema >= Some(FIRST_SCHEMA_WITH_WAL_FLAG) => false,
+            None if last_run.schema_version >= Some(FIRST_SCHEMA_WITH_WAL_FLAG) => false,
             Some(false) | None => !self.wal_path().try_exists()?,
         };
         let log_lost = last_run.running && log_lost;
@@ -353,9 +355,9 @@ impl DataDir {
     /// Records in the identity file that the database is open with this schema version. From now
     /// on, the database is incomplete without its write-ahead log.
     pub(super) fn record_open(&self, identity: &Identity, schema: u32) -> io::Result<()> {
-        let logged = Some(is_non_empty(&self.wal_path())?);
+        let had_wal_content = Some(is_non_empty(&self.wal_path())?);
         *self.last_run.lock() =
-            LastRun { running: true, logged, schema: Some(schema), damage: None };
+            LastRun { running: true, had_wal_content, schema_version: Some(schema), damage: None };
         self.save_identity(identity)
     }
 

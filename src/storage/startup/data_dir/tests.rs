@@ -51,7 +51,8 @@ fn emptied_log_is_damage_only_if_it_had_bytes() {
 
     // The first release does not record whether the log was empty, and an idle node's log is.
     let idle = member(&data_dir);
-    *data_dir.last_run.lock() = LastRun { running: true, schema: Some(2), ..LastRun::default() };
+    *data_dir.last_run.lock() =
+        LastRun { running: true, schema_version: Some(2), ..LastRun::default() };
     data_dir.save_identity(&idle).unwrap();
     File::create(data_dir.wal_path()).unwrap();
     assert_eq!(
@@ -162,21 +163,22 @@ fn log_deleted_by_an_older_release_is_not_damage() {
     let dir = tempfile::tempdir().unwrap();
     let data_dir = DataDir::open(dir.path()).unwrap();
     let member = member(&data_dir);
-    let last_run = |logged| LastRun {
+    let last_run = |had_wal_content| LastRun {
         running: true,
-        logged,
-        schema: Some(FIRST_SCHEMA_WITH_WAL_FLAG),
+        had_wal_content,
+        schema_version: Some(FIRST_SCHEMA_WITH_WAL_FLAG),
         damage: None,
     };
     fs::remove_file(data_dir.wal_path()).unwrap();
 
-    let damage = |logged| data_dir.known_damage(&member, &last_run(logged), true).unwrap();
+    let damage =
+        |had_wal_content| data_dir.known_damage(&member, &last_run(had_wal_content), true).unwrap();
     assert_eq!(
-        [Some(true), Some(false), None].map(|logged| damage(logged).is_some()),
+        [Some(true), Some(false), None].map(|had_wal_content| damage(had_wal_content).is_some()),
         [true, true, false]
     );
 
-    let old = LastRun { schema: Some(6), ..last_run(None) };
+    let old = LastRun { schema_version: Some(6), ..last_run(None) };
     assert!(
         data_dir.known_damage(&member, &old, true).unwrap().is_some(),
         "an older schema has no such exception"

@@ -18,7 +18,7 @@ fn row_from_a_stale_snapshot_is_not_cached() {
     let k = key("k");
     let before = cache.last_commit();
 
-    assert!(!cache.hide(&k));
+    assert!(!cache.invalidate(&k));
     let during = cache.last_commit();
     cache.add(during, &k, row(&k, 1).as_ref());
     assert_eq!(cache.get(&k), None);
@@ -40,13 +40,13 @@ fn key_is_hidden_from_its_change_to_its_commit() {
     cache.add(cache.last_commit(), &k, None);
     assert_eq!(cache.get(&k), Some(None));
 
-    assert!(cache.hide(&k));
+    assert!(cache.invalidate(&k));
     assert_eq!(cache.get(&k), None);
     cache.on_commit(&[(k.clone(), row(&k, 1)), (k.clone(), row(&k, 2))]);
     assert_eq!(cache.get(&k), Some(row(&k, 2)));
 
     // This transaction fails, and the next one commits.
-    assert!(cache.hide(&k));
+    assert!(cache.invalidate(&k));
     cache.on_commit(&[]);
     assert_eq!(cache.get(&k), None);
 }
@@ -66,7 +66,7 @@ fn cache_keeps_its_limit_when_keys_are_added_and_when_they_grow() {
         }
         assert!((limit / 2..=limit).contains(&cached_bytes()), "{}", cached_bytes());
 
-        let hidden = keys.iter().filter(|key| cache.hide(key));
+        let hidden = keys.iter().filter(|key| cache.invalidate(key));
         cache.on_commit(&hidden.map(|key| (key.clone(), sized(key, 9000))).collect::<Vec<_>>());
         assert!(cached_bytes() <= limit, "{}", cached_bytes());
     }

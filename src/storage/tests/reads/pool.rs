@@ -30,7 +30,7 @@ fn point_read_does_not_wait_for_a_scan() {
     let dir = tempfile::tempdir().unwrap();
     let store = store_with_one_key(dir.path());
     let (hold, running, release) = blocking_read();
-    let scan = store.pool.read(|_, _| {
+    let scan = store.read_pool.read(|_, _| {
         hold();
         Ok(())
     });
@@ -48,7 +48,7 @@ fn scan_does_not_wait_for_a_detached_read() {
     let (hold, running, release) = blocking_read();
 
     std::thread::scope(|scope| {
-        let detached = scope.spawn(|| store.pool.read_detached(|_| hold()));
+        let detached = scope.spawn(|| store.read_pool.read_detached(|_| hold()));
         running.recv_timeout(TIMEOUT).unwrap();
         assert_eq!(wait(store.scan(every_slot())).entries.len(), 1);
         release.send(()).unwrap();
@@ -60,7 +60,7 @@ fn scan_does_not_wait_for_a_detached_read() {
 fn connections_cannot_write() {
     let dir = tempfile::tempdir().unwrap();
     let store = store_with_one_key(dir.path());
-    let deleted = wait(store.pool.read(|conn, _| Ok(conn.execute("DELETE FROM records", []))));
+    let deleted = wait(store.read_pool.read(|conn, _| Ok(conn.execute("DELETE FROM records", []))));
     assert_eq!(deleted.unwrap_err().sqlite_error_code(), Some(rusqlite::ErrorCode::ReadOnly));
 }
 
@@ -72,7 +72,7 @@ fn close_finishes_queued_reads_and_leaves_no_log() {
         let count = |conn: &rusqlite::Connection| {
             conn.query_row("SELECT count(*) FROM records", [], |row| row.get::<_, i64>(0))
         };
-        assert_eq!(store.pool.read_detached(count), Ok(Ok(1)));
+        assert_eq!(store.read_pool.read_detached(count), Ok(Ok(1)));
 
         let queued: Vec<_> = (0..10).map(|_| store.scan(every_slot())).collect();
         store.close();
@@ -81,7 +81,7 @@ fn close_finishes_queued_reads_and_leaves_no_log() {
         for page in queued {
             assert_eq!(wait(page).entries.len(), 1);
         }
-        assert_eq!(store.pool.read_detached(count), Err(StoreError::Closing));
+        assert_eq!(store.read_pool.read_detached(count), Err(StoreError::Closing));
     }
 }
 
@@ -95,7 +95,7 @@ fn read_without_a_connection_fails_and_a_later_one_succeeds() {
     std::fs::rename(&database, &moved).unwrap();
     // Each detached read uses up one of the connections that are open.
     eventually("the pool has no connection", || {
-        matches!(store.pool.read_detached(|_| ()), Err(StoreError::NoConnection(_)))
+        matches!(store.read_pool.read_detached(|_| ()), Err(StoreError::NoConnection(_)))
     });
     assert!(!database.exists(), "the pool creates no file");
 
@@ -108,7 +108,10 @@ fn read_without_a_connection_fails_and_a_later_one_succeeds() {
 fn read_that_panics_fails_the_store() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
-    assert_eq!(store.pool.read_detached(|_| panic!("planted")), Err::<(), _>(StoreError::Closing));
+    assert_eq!(
+        store.read_pool.read_detached(|_| panic!("planted")),
+        Err::<(), _>(StoreError::Closing)
+    );
     eventually("the store stops writing", || !store.totals().writable);
 }
 
@@ -121,6 +124,6 @@ fn damaged_schema_is_damage_for_a_new_connection() {
     rusqlite::Connection::open(dir.path().join("a3.db")).unwrap().execute_batch(sql).unwrap();
 
     eventually("the pool finds the damage", || {
-        matches!(store.pool.read_detached(|_| ()), Err(StoreError::Damaged(_)))
+        matches!(store.read_pool.read_detached(|_| ()), Err(StoreError::Damaged(_)))
     });
 }

@@ -11,8 +11,10 @@ use crate::cli::reference::markup::{Markup, spans_of_kind};
 #[test]
 fn marked_words_are_in_the_glossary() {
     for lesson in built_in() {
-        for word in
-            lesson.prose_texts().into_iter().flat_map(|text| spans_of_kind(text, Markup::Word))
+        for word in lesson
+            .prose_texts()
+            .into_iter()
+            .flat_map(|text| spans_of_kind(text, Markup::GlossaryTerm))
         {
             assert!(lesson.words.contains_key(word), "{}: {word}", lesson.heading());
         }

@@ -288,7 +288,7 @@ impl LessonParser {
             .lesson
             .prose_texts()
             .into_iter()
-            .flat_map(|text| spans_of_kind(text, Markup::Word));
+            .flat_map(|text| spans_of_kind(text, Markup::GlossaryTerm));
         let words = words.filter_map(|w| Some((w.to_owned(), glossary::find(w)?.word.clone())));
         Ok(Lesson { words: words.collect(), ..self.lesson })
     }

@@ -158,7 +158,7 @@ async fn removal_is_retried_before_the_import_returns() {
     let mut import = new_import(&key, value(&key, at(5)));
 
     // The other replicas fail after they have replied.
-    import.replacement = Some(tombstone(&key, at(5).expiry()));
+    import.pending_tombstone = Some(tombstone(&key, at(5).expiry()));
     world.store_value(1, &key, at(5), "v");
     world.net.set(2, Mode::Broken(PeerError::Lost));
     world.net.set(3, Mode::Broken(PeerError::Lost));
@@ -261,11 +261,11 @@ async fn import_never_replaces_other_content_of_the_same_version() {
         for node in [2, 3] {
             world.store_record(node, &key, record(mine));
         }
-        assert_eq!(world.import(&key, record(theirs)).await.unwrap(), ImportOutcome::Differs);
+        assert_eq!(world.import(&key, record(theirs)).await.unwrap(), ImportOutcome::ValueConflict);
 
         // A tombstone with this version would delete the value as well.
         let deletion = Record::new(&key, conditional, Hlc::from_ms(8), Content::Tombstone);
-        assert_eq!(world.import(&key, deletion).await.unwrap(), ImportOutcome::Differs);
+        assert_eq!(world.import(&key, deletion).await.unwrap(), ImportOutcome::ValueConflict);
         for node in [2, 3] {
             assert_eq!(world.record_on(node, &key), Some(record(mine)));
         }

@@ -35,9 +35,9 @@ impl Round<'_> {
             );
         }
 
-        let stored = self.write(self.driver.parts.me, slot, records).await?;
+        let stored = self.write(self.anti_entropy.parts.me, slot, records).await?;
         self.task.progress.add_received(stored);
-        self.driver.metrics.received.increment(stored);
+        self.anti_entropy.metrics.records_received.increment(stored);
         Ok(stored)
     }
 
@@ -50,12 +50,12 @@ impl Round<'_> {
         let mut keys: VecDeque<(Slot, Key)> = keys.into_iter().map(|key| (slot, key)).collect();
         while !keys.is_empty() {
             let batch = keys.iter().take(RECORDS_PER_BATCH).cloned().collect();
-            let (records, looked_up) = self.driver.parts.store.records(batch).await?;
+            let (records, looked_up) = self.anti_entropy.parts.store.records(batch).await?;
             keys.drain(..looked_up.clamp(1, keys.len()));
 
             let stored = self.write(self.task.peer, slot, records).await?;
             self.task.progress.add_sent(stored);
-            self.driver.metrics.records_sent.increment(stored);
+            self.anti_entropy.metrics.records_sent.increment(stored);
         }
         Ok(())
     }
@@ -84,7 +84,8 @@ impl Round<'_> {
         batch: &[(Key, Record)],
     ) -> Result<u64, RoundError> {
         let chunk = usize::from(chunk_of(slot));
-        let replacements = if to == self.driver.parts.me { self.task.replacements } else { None };
+        let replacements =
+            if to == self.anti_entropy.parts.me { self.task.replacements } else { None };
         let mut stored = 0;
         let mut pending: Vec<usize> = (0..batch.len()).collect();
         let mut backoff = RetryBackoff::default();
@@ -155,7 +156,7 @@ impl Round<'_> {
                 kind: CallKind::Background,
                 trace: None,
             };
-            self.driver.parts.peers.send(to, call, replies.reply_to(index as u64));
+            self.anti_entropy.parts.peers.send(to, call, replies.reply_to(index as u64));
         }
         replies
     }
@@ -168,7 +169,7 @@ impl Round<'_> {
             .map(|&(key, record)| (self.ring.token(key), (key.clone(), Some(record.clone()), None)))
             .collect();
         if !entries.is_empty() {
-            self.driver.parts.store.merge_slot(entries).await?;
+            self.anti_entropy.parts.store.merge_slot(entries).await?;
         }
         Ok(values.len() as u64)
     }

@@ -2,8 +2,8 @@
 //!
 //! The round first descends both Merkle trees to find the leaves that differ (`descend_tree`). It
 //! then syncs those leaves: the two nodes compare the versions in them, and each sends the records
-//! that the other lacks (`exchange`). For example, if n1 has a newer `a` and n2 a newer `b`, one
-//! round repairs both keys, whichever node started it.
+//! that the other lacks (`sync_leaf_batch`). For example, if n1 has a newer `a` and n2 a newer `b`,
+//! one round repairs both keys, whichever node started it.
 
 mod copy;
 
@@ -41,7 +41,7 @@ const COMPARISON_AGE_MAX: Duration = Duration::from_secs(2);
 const INITIAL_LEAVES_PER_LIST: usize = 32;
 
 struct Round<'a> {
-    driver: &'a AntiEntropy,
+    anti_entropy: &'a AntiEntropy,
     task: &'a RoundTask<'a>,
     ring: Arc<Ring>,
     /// The slots to compare: those that were requested and that both nodes replicate.
@@ -105,7 +105,7 @@ impl AntiEntropy {
             .collect();
 
         Ok(Round {
-            driver: self,
+            anti_entropy: self,
             task,
             ring,
             slots,
@@ -124,7 +124,7 @@ impl AntiEntropy {
 
 impl Round<'_> {
     async fn run(mut self) -> Result<PairConvergence, RoundError> {
-        let up_to_ms = self.driver.parts.clock.wall_ms().saturating_sub(WRITE_IN_FLIGHT_MS);
+        let up_to_ms = self.anti_entropy.parts.clock.wall_ms().saturating_sub(WRITE_IN_FLIGHT_MS);
 
         // 1. Find where the replicas differ. A deep comparison does not trust the hashes.
         let spans = match self.task.depth {
@@ -152,7 +152,7 @@ impl Round<'_> {
 
         // 3. Report what was found.
         self.differing_keys.sort();
-        let scrubbed_ms = self.driver.last_scrub_ms.load(Ordering::Relaxed);
+        let scrubbed_ms = self.anti_entropy.last_scrub_ms.load(Ordering::Relaxed);
         let chunks = self.record_chunk_states(up_to_ms);
         Ok(PairConvergence {
             chunks,
@@ -176,7 +176,7 @@ impl Round<'_> {
         let mut differing = Vec::new();
         for spans in spans.chunks(CHUNK_HASH_SPANS_MAX) {
             // Request the peer's digests, leaving out the slots that we have no hashes for.
-            let store = &*self.driver.parts.store;
+            let store = &*self.anti_entropy.parts.store;
             let tree = HashTreeSnapshot::from_store(store);
             for slot in self.slots.iter().filter(|slot| tree.slot_hash(*slot).is_none()) {
                 self.unhashed_slots.insert(slot);
@@ -214,7 +214,7 @@ impl Round<'_> {
     async fn sync_slots(&mut self, slots: &[(Slot, Vec<Leaf>)]) -> Result<(), RoundError> {
         let compared_at = Instant::now();
         for (slot, leaves) in self.in_staggered_order(slots) {
-            if self.task.repair && compared_at.elapsed() > COMPARISON_AGE_MAX {
+            if self.task.should_repair && compared_at.elapsed() > COMPARISON_AGE_MAX {
                 let remaining = self.still_differing(*slot, leaves).await?;
                 self.sync_leaves(*slot, &remaining).await?;
             } else {
@@ -250,7 +250,7 @@ impl Round<'_> {
         let members = &self.ring.topology().members;
         let position = members
             .iter()
-            .position(|member| member.node == self.driver.parts.me)
+            .position(|member| member.node == self.anti_entropy.parts.me)
             .unwrap_or_default();
         let (before, after) = slots.split_at(position * slots.len() / members.len().max(1));
         after.iter().chain(before)
@@ -281,23 +281,27 @@ impl Round<'_> {
     /// Exchanges the given leaves with the peer until nothing is left to copy.
     async fn sync_leaves(&mut self, slot: Slot, mut leaves: &[Leaf]) -> Result<(), RoundError> {
         // Expired values are not worth sending. The peer also runs expiry before it replies.
-        expiry::expire_values(&self.driver.parts).await?;
+        expiry::expire_values(&self.anti_entropy.parts).await?;
 
         while !leaves.is_empty() {
             self.throttle.start_step();
             let part = &leaves[..self.leaves_per_batch.min(leaves.len())];
-            let contents = self.driver.parts.store.leaf_contents(slot, part.to_vec()).await?;
+            let contents = self.anti_entropy.parts.store.leaf_contents(slot, part.to_vec()).await?;
 
             // A dry run counts damaged rows as differences. Their keys are reported once, with the
             // first batch.
-            let mut suspects: Vec<Key> =
-                if self.task.repair { Vec::new() } else { contents.damaged_keys().collect() };
+            let mut suspects: Vec<Key> = if self.task.should_repair {
+                Vec::new()
+            } else {
+                contents.damaged_keys().collect()
+            };
             let mut synced_count = 0;
             for (batch, entries) in
                 hashtree::split_into_batches(part, &contents.intact, FETCH_RANGE_ENTRIES_MAX)
             {
-                let done =
-                    self.exchange(slot, batch, entries, std::mem::take(&mut suspects)).await?;
+                let done = self
+                    .sync_leaf_batch(slot, batch, entries, std::mem::take(&mut suspects))
+                    .await?;
                 synced_count += done;
                 if done < batch.len() {
                     break;
@@ -310,7 +314,7 @@ impl Round<'_> {
 
     /// Syncs one batch of Merkle tree leaves, and returns `n` such that the first `n` leaves are
     /// done. The caller must retry the rest, whose records did not fit into the peer's reply.
-    async fn exchange(
+    async fn sync_leaf_batch(
         &mut self,
         slot: Slot,
         leaves: &[Leaf],
@@ -324,7 +328,7 @@ impl Round<'_> {
             slot,
             leaves: leaves.to_vec(),
             held: held.iter().map(|(entry, _)| *entry).collect(),
-            names_only: !self.task.repair,
+            names_only: !self.task.should_repair,
             up_to: self.task.purge_scope.as_ref().map(|(up_to, _)| *up_to),
         });
         let PeerReply::Differences(difference) = self.call_peer(request).await? else {
@@ -340,7 +344,7 @@ impl Round<'_> {
         self.throttle.finish_step().await;
 
         // A dry run only reports the keys.
-        if !self.task.repair {
+        if !self.task.should_repair {
             self.record_differing_keys(slot, wanted.into_iter().chain(names).chain(suspects));
             return Ok(leaves.len());
         }
@@ -388,7 +392,7 @@ impl Round<'_> {
         self.task.progress.add_differences(count);
 
         // A dry run does not read the records, so it has to estimate their size.
-        let totals = self.driver.parts.store.totals();
+        let totals = self.anti_entropy.parts.store.totals();
         let mean_record_bytes = totals.bytes / (totals.keys + totals.tombstones).max(1);
         self.task.progress.add_bytes(count * mean_record_bytes);
 
@@ -407,7 +411,7 @@ impl Round<'_> {
         let mut backoff = RetryBackoff::default();
         loop {
             match self
-                .driver
+                .anti_entropy
                 .parts
                 .call_member(self.task.peer, request.clone(), REQUEST_TIMEOUT)
                 .await
@@ -423,7 +427,7 @@ impl Round<'_> {
 
     /// Records the result for each chunk that the round covered, and returns the chunks' states.
     fn record_chunk_states(&self, up_to_ms: u64) -> Vec<ChunkState> {
-        let now_ms = self.driver.parts.clock.wall_ms();
+        let now_ms = self.anti_entropy.parts.clock.wall_ms();
         let overlaps = |slots: &SlotSet, chunk| slots.iter().any(|slot| chunk_of(slot) == chunk);
 
         let mut states = Vec::new();
@@ -443,7 +447,7 @@ impl Round<'_> {
                 now_ms,
                 up_to_ms,
             };
-            states.push(self.driver.history.record(self.task.peer, chunk, comparison));
+            states.push(self.anti_entropy.history.record(self.task.peer, chunk, comparison));
         }
         states
     }

@@ -86,7 +86,7 @@ impl Wiring for Wire {
             }
             PeerRequest::Propose { proposal, timeout_ms, .. } => {
                 driver
-                    .conditional
+                    .conditional_writes
                     .serve_proposal(*proposal, Vec::new(), Duration::from_millis(timeout_ms))
                     .await
             }

@@ -90,7 +90,7 @@ impl Cluster {
         let edit = Edit::Write(NewContent::value(text.to_owned()));
         let deadline = Instant::now() + STEP_TIMEOUT;
         let put = ConditionalPut { key: key("k"), condition, edit, idempotency: None, deadline };
-        self.driver(ONE).conditional.put(put).await
+        self.driver(ONE).conditional_writes.put(put).await
     }
 
     /// Makes two attempts: one learns that the last floor is complete, and one raises the next.
@@ -317,7 +317,7 @@ async fn tombstone_accepted_after_its_purge_blocks_no_floor() {
         idempotency: Some(IdempotencyId { key: 1, request: 1 }),
         deadline: Instant::now() + STEP_TIMEOUT,
     };
-    let result = cluster.driver(ONE).conditional.put(put).await;
+    let result = cluster.driver(ONE).conditional_writes.put(put).await;
     assert_eq!(result.unwrap_err().kind, FailureKind::ConditionFailed);
 
     cluster.cut(&[]);

@@ -519,7 +519,7 @@ async fn member_starts_when_one_seed_is_of_another_cluster() {
 #[tokio::test(start_paused = true)]
 async fn cluster_begins_at_a_time_that_most_clocks_have_reached() {
     let bootstrap = World::new(1, 3).start(&disks(1..=1)[0]).bootstrap;
-    let founder = |node| Announcement { node: NodeNum(node), ..bootstrap.me.clone() };
+    let founder = |node| Announcement { node: NodeNum(node), ..bootstrap.own_announcement.clone() };
     let founders = [1, 2, 3].map(founder);
     assert_eq!(bootstrap.majority_time_ms(&founders), None);
     for (node, wall_ms) in [(2, 1_000), (3, FOUNDED_MS - 60_000)] {

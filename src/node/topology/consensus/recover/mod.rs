@@ -30,14 +30,18 @@ use crate::topology::views::{MemberProbe, RecoveryView};
 pub enum RecoveryFailure {
     #[error("the node has not joined a cluster yet")]
     NotReady,
+    /// It is not known yet whether this member is lost, for the given reason.
     #[error("cannot determine yet whether {0} is lost: {1}; try again in a minute")]
     Unclear(NodeNum, String),
     #[error("no recovery is needed: the reachable members can replace or remove the others")]
     NotNeeded,
+    /// The request was planned for a different epoch than this one, which is current.
     #[error("the topology has changed to epoch {0}; plan the recovery again")]
     Epoch(Epoch),
+    /// The members that the request lists are not the ones that are lost.
     #[error("the request does not match the lost members ({0}); plan the recovery again")]
     Others(String),
+    /// The topology without the lost members would violate an invariant.
     #[error("the new topology would be invalid: {0}")]
     Unsound(String),
     #[error("cannot store the new topology: {0}")]
@@ -89,7 +93,7 @@ fn check_lost_members(
 impl TopologyConsensus {
     async fn probe_members(&self, ring: &Ring) -> Vec<MemberProbe> {
         let probes = ring.topology().members.iter().map(|member| async move {
-            let (condition, reason) = match self.probe(ring, member).await {
+            let (condition, reason) = match self.probe_member(ring, member).await {
                 Ok((condition, reason)) => (Some(condition), reason),
                 Err(reason) => (None, Some(reason)),
             };
@@ -99,7 +103,7 @@ impl TopologyConsensus {
     }
 
     /// Finds out whether a member is intact, rebuilding or lost.
-    async fn probe(&self, ring: &Ring, member: &Member) -> ProbeResult {
+    async fn probe_member(&self, ring: &Ring, member: &Member) -> ProbeResult {
         let node = member.node;
         if node == self.parts.me {
             let condition = if self.parts.routing.is_rebuilding() {
