@@ -267,10 +267,10 @@ mod tests {
             (UnixDatagram::bind(&path).unwrap(), path.as_os_str()),
             (UnixDatagram::bind_addr(&abstract_socket).unwrap(), OsStr::new(&name)),
         ] {
-            send_notification(address, "READY=1\nSTATUS=serving").unwrap();
+            send_notification(address, "READY=1\nSTATUS=serves").unwrap();
             let mut buffer = [0; 64];
             let length = socket.recv(&mut buffer).unwrap();
-            assert_eq!(&buffer[..length], b"READY=1\nSTATUS=serving");
+            assert_eq!(&buffer[..length], b"READY=1\nSTATUS=serves");
         }
 
         assert!(send_notification(OsStr::new("/nowhere/at/all"), "READY=1").is_err());

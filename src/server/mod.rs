@@ -229,7 +229,7 @@ impl RunningNode<'_> {
                     }
                     has_joined = true;
                     log_ready(config, node);
-                    notify_manager("READY=1\nSTATUS=serving");
+                    notify_manager("READY=1\nSTATUS=serves");
                 }
             }
         }
