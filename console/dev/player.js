@@ -24,13 +24,14 @@ export class Player {
   #stage = new Stage(index => this.#select(index));
   #slider = el("input", { type: "range", min: 0, "aria-label": "Event", oninput: () => this.#select(this.#slider.valueAsNumber) });
   #live = button("Live", () => this.resume(), { title: "Follow new events (End)" });
+  #all = button("All events", () => this.#toggleAll(), { title: "Also draw repetitions and routine messages", "aria-pressed": "false" });
   #lines = el("ol", { class: "sentences" });
   #spoken = el("p", { class: "hidden", role: "status" });
   #none = el("div", {});
   #body = el("div", { hidden: true }, this.#stage.root, el("div", { class: "caption" },
     el("div", { class: "stepper" },
       button("←", () => this.#select(this.#index - 1), { "aria-label": "Previous event" }),
-      button("→", () => this.#select(this.#index + 1), { "aria-label": "Next event" }), this.#slider, this.#live),
+      button("→", () => this.#select(this.#index + 1), { "aria-label": "Next event" }), this.#slider, this.#stage.shortcut, this.#all, this.#live),
     this.#lines, this.#spoken));
   root = el("div", { class: "player" }, this.#none, this.#body);
 
@@ -44,7 +45,7 @@ export class Player {
   /** @param {import("../names.js").Name} [key] @param {number} [since_ms] hides earlier events */
   open(key, since_ms) {
     if (!this.#query.do || key !== this.#query.key || since_ms !== this.#query.since_ms) {
-      this.#query = { do: "timeline", key, since_ms };
+      this.#query = { do: "timeline", key, since_ms, all: this.#query.all };
       this.#clear();
     }
     this.resume();
@@ -55,6 +56,12 @@ export class Player {
     this.#at = undefined;
     if (this.events.length) this.#draw();
     this.refresh();
+  }
+
+  #toggleAll() {
+    this.#query = { ...this.#query, all: !this.#query.all };
+    attribute(this.#all, "aria-pressed", String(this.#query.all));
+    this.resume();
   }
 
   async refresh() {

@@ -4,13 +4,16 @@
  *
  * @typedef {import("../types").TimelineEvent} TimelineEvent
  */
-import { attribute, el, replace, svg } from "../dom.js";
+import { attribute, button, el, replace, svg, text } from "../dom.js";
 
-const SCALE_MIN = 0.8, SCALE_MAX = 1.3;
+/** The picture's smallest text is 12 pixels high, and must not shrink below 10. */
+const SCALE_MIN = 0.84, SCALE_MAX = 1.3;
 /** The pixels of the window's height that the buttons and the sentences need below the picture. */
 const RESERVED = 155;
 /** In the picture's units: the width of the names, and the cursor's distance from the edges. */
 const NAMES = 64, MARGIN = 110;
+/** A request counts as visible if this much of its box is. */
+const BOX_VISIBLE_MIN = 40;
 const STYLE = /<style>(.*?)<\/style>/s;
 
 /** The picture is the only markup that the console parses. Its renderer escapes keys and values. */
@@ -39,9 +42,15 @@ export class Stage {
   #cursor = svg("g", { class: "cursor" }, svg("path", {}), svg("circle", { r: 7 }));
   #values = svg("g", { class: "held" });
   #legend = svg("g", {});
+  /** Each footnote, with the left and right edges of its requests. @type {{ part: Element, boxes: number[][] }[]} */
+  #notes = [];
+  /** The latest event that has a note and is scrolled out of view. */
+  #unseen;
 
   /** @param {(index: number) => void} picked gets the event that is nearest to a click */
   constructor(picked) {
+    /** Leads to an anomaly that is scrolled out of view. */
+    this.shortcut = button("", () => picked(this.#unseen.index), { class: "unseen", hidden: true });
     const onclick = ({ target, clientX }) => {
       const x = (clientX - this.root.firstChild.getBoundingClientRect().left) / this.#scale;
       const [nearest] = this.#marks.toSorted((a, b) => Math.abs(a.x - x) - Math.abs(b.x - x));
@@ -55,6 +64,7 @@ export class Stage {
     const picture = parse(source), { top, bottom } = picture.dataset, { width, height } = picture.viewBox.baseVal;
     this.#marks = [...picture.querySelectorAll("[data-event]")].map(({ dataset: { event, x }, lastChild: spot }) =>
       ({ ...events[event], index: Number(event), x: Number(x), y: Number(spot.getAttribute("cy")) }));
+    this.#notes = [...picture.querySelectorAll("[data-boxes]")].map(part => ({ part, boxes: JSON.parse(part.dataset.boxes) }));
     // The panel has a heading of its own, so the picture's title is cropped.
     attribute(picture, "viewBox", `0 ${top} ${width} ${height - top}`);
     attribute(this.#veil, "y", top);
@@ -72,7 +82,7 @@ export class Stage {
     const scale = (this.#scale = Math.max(SCALE_MIN, Math.min(SCALE_MAX, root.clientWidth / width, (innerHeight - root.offsetTop - RESERVED) / height)));
     attribute(picture, "width", Math.floor(width * scale));
     attribute(picture, "height", Math.ceil(height * scale));
-    // A long timeline leaves routine messages out, so the cursor waits at the last drawn event.
+    // The picture of a long timeline leaves events out, so the cursor waits at the last drawn event.
     const { x = 0, y, index } = this.#marks.findLast(mark => mark.index <= at) ?? {};
     for (const part of [this.#veil, this.#cursor]) attribute(part, "transform", `translate(${x})`);
     attribute(this.#cursor.lastChild, "cy", index === at && y);
@@ -89,5 +99,17 @@ export class Stage {
     const passed = this.#marks.filter(mark => mark.x < left + NAMES && ["stored", "gap"].includes(mark.kind));
     const known = passed.slice(passed.findLastIndex(mark => !mark.node) + 1);
     replace(this.#values, ...[...new Map(known.map(mark => [mark.y, mark]))].map(([y, mark]) => svg("text", { x: 12, y: y + 20 }, held(mark))));
+    this.#showNotes(left + NAMES, left + this.root.clientWidth / this.#scale);
+  }
+
+  /** Hides the notes of requests outside this range, which would seem to be about the visible ones. @param {number} left @param {number} right */
+  #showNotes(left, right) {
+    const hidden = new Set(this.#notes.filter(({ boxes }) => boxes.every(([start, end]) => end < left + BOX_VISIBLE_MIN || start > right - BOX_VISIBLE_MIN)));
+    for (const note of this.#notes) attribute(note.part, "visibility", hidden.has(note) && "hidden");
+
+    const boxes = [...hidden].flatMap(note => note.boxes);
+    this.#unseen = this.#marks.findLast(({ note, x }) => note && boxes.some(([start, end]) => start < x && x < end));
+    this.shortcut.hidden = !this.#unseen;
+    text(this.shortcut, `Show ${this.#unseen?.anomaly?.replace("-", " ") ?? "note"}`);
   }
 }

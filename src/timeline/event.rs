@@ -79,6 +79,10 @@ pub struct TimelineEvent {
     /// Explains the anomaly or possible lost update that this response reveals.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub note: Option<String>,
+    /// Names a problem that the caller has found and described in `note`, such as a failed check
+    /// of the simulator. The diagram highlights the operation as it would an anomaly.
+    #[serde(skip)]
+    pub tag: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -161,6 +165,33 @@ impl TimelineEvent {
     /// Returns the note, preceded by the name of the anomaly.
     pub fn remark(&self) -> Option<String> {
         let note = self.note.as_ref()?;
-        Some(self.anomaly.map_or(note.clone(), |anomaly| format!("{}: {note}", anomaly.name())))
+        Some(self.alert().map_or(note.clone(), |alert| format!("{alert}: {note}")))
+    }
+
+    /// Returns the name of the problem that this event proves.
+    pub(crate) fn alert(&self) -> Option<&str> {
+        self.tag.as_deref().or(self.anomaly.map(Anomaly::name))
+    }
+
+    /// Whether this is a step of a message between nodes that left the disks unchanged.
+    pub(crate) fn is_message(&self) -> bool {
+        use EventKind::{Lost, Received, Reply, Sent};
+        matches!(self.kind, Sent | Received | Reply | Lost)
+    }
+
+    /// Whether this is an acceptor's vote on a ballot.
+    pub(crate) fn is_vote(&self) -> bool {
+        self.kind == EventKind::Received
+            && matches!(self.message, Some(MessageKind::Prepare | MessageKind::Accept))
+    }
+
+    /// Whether a node has given up waiting for the reply to a message that it did send.
+    pub(crate) fn is_timeout(&self) -> bool {
+        self.kind == EventKind::Lost && self.follows.is_some()
+    }
+
+    pub(crate) fn is_repair(&self) -> bool {
+        use MessageKind::{AntiEntropy, Handoff, ReadRepair};
+        matches!(self.message, Some(Handoff | ReadRepair | AntiEntropy))
     }
 }

@@ -2,12 +2,13 @@
 //!
 //! ```text
 //!   each node                a3 dev
-//!   Recorder --- socket ---> Collector ---> analysis ---> Timeline ---> drawing ---> SVG
+//!   Recorder --- socket ---> Collector ---> analysis ---> Timeline ---> Story ---> drawing ---> SVG
 //! ```
 //!
 //! [`recording`] captures raw observations as cheaply as possible, because nobody will look at most
 //! keys. On demand, `analysis` links the observations of one key, describes each in a sentence and
-//! marks anomalies. [`draw`] needs nothing but the resulting [`Timeline`].
+//! marks anomalies. A [`Story`] selects the events that a reader needs, and [`draw`] turns them into
+//! a diagram. Both need nothing but the [`Timeline`].
 
 mod analysis;
 mod drawing;
@@ -15,8 +16,10 @@ mod event;
 mod former_names;
 mod observation;
 pub mod recording;
+mod story;
 #[cfg(test)]
 mod tests;
 
-pub use drawing::draw;
+pub use drawing::{draw, draw_story};
 pub use event::{Anomaly, Cause, EventKind, MessageKind, Timeline, TimelineEvent};
+pub use story::Story;

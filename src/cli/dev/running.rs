@@ -151,8 +151,8 @@ impl RunningCluster {
     fn reply(&mut self, request: ControlRequest, cutoff: Moment) -> Result<Value, CliError> {
         let collector = &self.cluster.collector;
         match request {
-            ControlRequest::Timeline { key, since_ms } => {
-                to_json(&timeline::timeline(collector, &key, since_ms, cutoff)?)
+            ControlRequest::Timeline { key, since_ms, all } => {
+                to_json(&timeline::timeline(collector, &key, since_ms, all, cutoff)?)
             }
             ControlRequest::Keys => to_json(&timeline::recent_keys(collector)),
             ControlRequest::Send(request) => {

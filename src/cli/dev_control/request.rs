@@ -86,7 +86,13 @@ pub(in crate::cli) enum ControlRequest {
     /// Returns the most recently started step and its results so far.
     StepResult,
     /// Returns the timeline of a percent-encoded key, along with its SVG diagram.
-    Timeline { key: String, since_ms: Option<u64> },
+    Timeline {
+        key: String,
+        since_ms: Option<u64>,
+        /// Whether the diagram shows every recent event, rather than the story.
+        #[serde(default)]
+        all: bool,
+    },
     /// Returns the most recently used keys.
     Keys,
     /// Sends a client request in the background, and returns null.

@@ -51,8 +51,8 @@ impl Font {
     pub(super) const TITLE: Self = Self { size: 16.0, is_bold: true };
     pub(super) const STRONG: Self = Self { size: 13.0, is_bold: true };
     pub(super) const PLAIN: Self = Self { size: 13.0, is_bold: false };
-    pub(super) const SMALL: Self = Self { size: 11.0, is_bold: false };
-    pub(super) const TAG: Self = Self { size: 11.0, is_bold: true };
+    pub(super) const SMALL: Self = Self { size: 12.0, is_bold: false };
+    pub(super) const TAG: Self = Self { size: 12.0, is_bold: true };
 
     /// Estimates how wide `text` is when set in Helvetica.
     pub(super) fn width(self, text: &str) -> f32 {
@@ -67,6 +67,20 @@ impl Font {
 
         let bold_factor = if self.is_bold { 1.07 } else { 1.0 };
         text.chars().map(em).sum::<f32>() * self.size * bold_factor
+    }
+
+    /// Breaks text into lines at its spaces.
+    pub(super) fn wrap(self, text: &str, width_max: f32) -> Vec<String> {
+        let mut lines: Vec<String> = Vec::new();
+        for word in text.split(' ') {
+            match lines.last_mut() {
+                Some(line) if self.width(line) + self.width(word) < width_max => {
+                    line.extend([" ", word]);
+                }
+                _ => lines.push(word.to_owned()),
+            }
+        }
+        lines
     }
 }
 
@@ -164,6 +178,15 @@ impl Canvas {
         let stroke = Stroke::solid(Paint::ALERT, 1.8);
         for side in [-3.5, 3.5] {
             self.line(Layer::Labels, (x - 3.5, y - side), (x + 3.5, y + side), stroke);
+        }
+    }
+
+    /// Draws a vertical zigzag that looks as if a strip had been torn out of the diagram.
+    pub(super) fn tear(&mut self, x: f32, top: f32, bottom: f32) {
+        let teeth = "l4 9l-4 9".repeat(((bottom - top) / 18.0).round() as usize);
+        for stroke in [Stroke::solid(Paint::MUTED, 8.0), Stroke::solid(Paint::BACKGROUND, 6.0)] {
+            let path = format!(r#"path d="M{:.1} {top}{teeth}" {}"#, x - 2.0, stroke.attributes());
+            self.shape(Layer::Arrows, stroke.paint, &path);
         }
     }
 

@@ -1,7 +1,8 @@
 //! Draws the state of each node over time: its record, its hints and its faults.
 
-use super::canvas::{Area, Font, Layer, Paint, Stroke};
+use super::canvas::{Area, Font, Layer, Paint, Point, Stroke};
 use super::layout::{BAND_HEIGHT, HINT_HEIGHT, LEFT_MARGIN};
+use super::legend::Symbol;
 use super::{Figure, labels};
 use crate::{EventKind, TimelineEvent};
 
@@ -9,20 +10,20 @@ use crate::{EventKind, TimelineEvent};
 /// it in view when the user scrolls a wide diagram.
 const LABEL_INTERVAL: f32 = 640.0;
 
-impl<'a> Figure<'a> {
+impl Figure<'_> {
     /// Divides a horizontal row of the diagram into segments, each starting at an event that
-    /// matches `is_change`. Returns each of those events with the area of its segment.
+    /// matches `is_change`. Returns the index of each such event, and the area of its segment.
     fn segments(
         &self,
         y: f32,
         height: f32,
         is_change: impl Fn(&TimelineEvent) -> bool,
-    ) -> Vec<(&'a TimelineEvent, Area)> {
+    ) -> Vec<(usize, Area)> {
         let mut right = self.geometry.right;
         let mut segments = Vec::new();
-        for (event, &left) in self.events.iter().zip(&self.geometry.event_x).rev() {
-            if left < right && is_change(event) {
-                segments.push((event, Area { left, right, y, height }));
+        for (index, &left) in self.geometry.event_x.iter().enumerate().rev() {
+            if left < right && is_change(&self.events[index]) {
+                segments.push((index, Area { left, right, y, height }));
                 right = left - 1.5;
             }
         }
@@ -39,15 +40,44 @@ impl<'a> Figure<'a> {
             let is_change = |event: &TimelineEvent| {
                 affects_node(event) && matches!(event.kind, EventKind::Stored | EventKind::Gap)
             };
-            let has_votes =
-                self.events.iter().any(|event| affects_node(event) && labels::is_vote(event));
-            for (event, area) in self.segments(y, BAND_HEIGHT, is_change) {
+            let has_votes = self.events.iter().any(|event| affects_node(event) && event.is_vote());
+            for (index, mut area) in self.segments(y, BAND_HEIGHT, is_change) {
+                let event = &self.events[index];
+                if let Some(&deadline) = self.geometry.deadline_x.get(&index) {
+                    self.draw_expired_band(event, Area { left: deadline, ..area });
+                    area.right = deadline;
+                }
                 self.draw_band(event, area, !has_votes);
             }
         }
     }
 
-    fn draw_band(&mut self, event: &TimelineEvent, area: Area, repeats_label: bool) {
+    /// Draws the time during which a value is still on the disk, but has passed its deadline.
+    fn draw_expired_band(&mut self, event: &TimelineEvent, area: Area) {
+        self.canvas.fill(Layer::Bands, area, Paint::BACKGROUND);
+        self.canvas.tint(Layer::Bands, area, self.palette.paint(event), 0.3);
+        self.draw_deadline((area.left, area.y), BAND_HEIGHT + 6.0);
+        self.symbols.insert(Symbol::Deadline);
+
+        let x = area.left + 7.0;
+        if x + Font::PLAIN.width(labels::EXPIRED) < area.right {
+            self.canvas.text(
+                Layer::Labels,
+                (x, area.y),
+                labels::EXPIRED,
+                Font::PLAIN,
+                Paint::FOREGROUND,
+            );
+        }
+    }
+
+    pub(super) fn draw_deadline(&mut self, (x, y): Point, height: f32) {
+        let stroke = Stroke::solid(Paint::FOREGROUND, 2.5);
+        self.canvas.line(Layer::Labels, (x, y - height / 2.0), (x, y + height / 2.0), stroke);
+    }
+
+    /// Draws one record. If the band `is_free` of votes, it has space for more than a single label.
+    fn draw_band(&mut self, event: &TimelineEvent, area: Area, is_free: bool) {
         let (background, paint, font) = match event.kind {
             EventKind::Gap => (Paint::BACKGROUND, Paint::MUTED, Font::PLAIN),
             _ if event.version.is_none() => return,
@@ -58,16 +88,25 @@ impl<'a> Figure<'a> {
         self.canvas.fill(Layer::Bands, area, background);
         if event.kind == EventKind::Gap {
             self.canvas.outline(Layer::Bands, area, Stroke::dashed(Paint::MUTED));
+        } else {
+            self.symbols.insert(Symbol::Band);
         }
 
         let text = labels::contents_label(event);
         let rank = labels::rank_label(event);
         let mut x = area.left + 7.0;
+        if is_free && let Some(lifetime) = labels::lifetime_label(event) {
+            let left = x + font.width(&text) + Font::SMALL.width(&rank) + 12.0;
+            if left + Font::SMALL.width(&lifetime) + 4.0 < area.right {
+                self.canvas.label((left, area.y + 0.7), &lifetime, Font::SMALL, paint, background);
+            }
+        }
+
         while x + font.width(&text) + Font::SMALL.width(&rank) + 6.0 < area.right {
             let rank_position = (x + font.width(&text) + 4.0, area.y + 0.7);
             self.canvas.label(rank_position, &rank, Font::SMALL, paint, background);
             self.canvas.label((x, area.y), &text, font, paint, background);
-            if !repeats_label {
+            if !is_free {
                 break;
             }
             x += LABEL_INTERVAL;
@@ -82,7 +121,8 @@ impl<'a> Figure<'a> {
                 event.node.as_deref() == Some(node) && (is_hint || event.kind == EventKind::Gap)
             };
 
-            for (event, area) in self.segments(y, HINT_HEIGHT, is_change) {
+            for (index, area) in self.segments(y, HINT_HEIGHT, is_change) {
+                let event = &self.events[index];
                 if event.kind == EventKind::Hinted {
                     self.draw_hint(event, area);
                 }
@@ -97,6 +137,14 @@ impl<'a> Figure<'a> {
 
         let text = labels::contents_label(event);
         self.canvas.label((area.left + 6.0, area.y), &text, Font::SMALL, Paint::VALUE_TEXT, paint);
+    }
+
+    /// Cuts through the bands wherever the story skips changes.
+    pub(super) fn draw_breaks(&mut self) {
+        for &x in &self.geometry.break_x {
+            self.canvas.tear(x, self.geometry.nodes_top + 6.0, self.geometry.bottom - 6.0);
+            self.symbols.insert(Symbol::Break);
+        }
     }
 
     /// Shades the duration of a fault, and outlines the affected node.

@@ -1,9 +1,14 @@
 //! The labels in the diagram. The layout measures them and reserves space before they are drawn.
 
 use super::canvas::Font;
-use crate::{EventKind, MessageKind, TimelineEvent};
+use crate::{EventKind, TimelineEvent};
 
 const VALUE_CHARS_MAX: usize = 24;
+const DETAIL_CHARS_MAX: usize = 120;
+pub(super) const EXPIRED: &str = "expired";
+pub(super) const BOX_LINE_HEIGHT: f32 = 14.5;
+/// Explanations in a box are wrapped at this width, unless its title or result is wider.
+const BOX_WRAP_WIDTH: f32 = 96.0;
 
 /// Shortens text by cutting out the middle, because similar values often differ at the end.
 pub(super) fn shorten(text: &str, chars_max: usize) -> String {
@@ -16,18 +21,10 @@ pub(super) fn shorten(text: &str, chars_max: usize) -> String {
     chars[..chars_max / 3].iter().chain(&['…']).chain(&chars[tail..]).collect()
 }
 
-/// Returns the label of an event, with its value shortened.
-pub(super) fn label(event: &TimelineEvent) -> String {
-    match &event.value {
-        Some(value) => event.label.replacen(value, &shorten(value, VALUE_CHARS_MAX), 1),
-        None => event.label.clone(),
-    }
-}
-
 /// Returns the text to show inside the bar that represents a stored record or a hint.
 pub(super) fn contents_label(event: &TimelineEvent) -> String {
-    let value =
-        event.value.as_ref().map_or("tombstone".into(), |value| shorten(value, VALUE_CHARS_MAX));
+    let absence = if event.expired { EXPIRED } else { "tombstone" };
+    let value = short_value(event).unwrap_or_else(|| absence.to_owned());
     match (event.kind, event.rank, &event.peer) {
         (EventKind::Gap, ..) => event.label.clone(),
         (EventKind::Hinted, _, Some(target)) => format!("hint for {target}: {value}"),
@@ -40,10 +37,113 @@ pub(super) fn rank_label(event: &TimelineEvent) -> String {
     event.rank.map(|rank| format!("v{rank}")).unwrap_or_default()
 }
 
-pub(super) fn level_label<'a>(
+/// Returns the response or request whose note belongs to an operation.
+pub(super) fn remarked_event<'a>(
     request: &'a TimelineEvent,
-    response: Option<&TimelineEvent>,
-) -> &'a str {
+    response: Option<&'a TimelineEvent>,
+) -> Option<&'a TimelineEvent> {
+    response.into_iter().chain([request]).find(|event| event.note.is_some())
+}
+
+/// Returns the text above a highlighted box, which refers to a footnote.
+pub(super) fn tag(event: &TimelineEvent, footnote: usize) -> String {
+    format!("{} ({footnote})", event.alert().unwrap_or("lost update?"))
+}
+
+/// The text in the box of a client operation. It is stacked, because width is scarcer than height.
+pub(super) struct BoxText {
+    pub(super) lines: Vec<(String, Font)>,
+    pub(super) width: f32,
+    pub(super) has_tag: bool,
+}
+
+impl BoxText {
+    /// Describes `count` identical operations. A single one also shows how long it took, if that
+    /// was at least `duration_min_ms`.
+    pub(super) fn new(
+        request: &TimelineEvent,
+        response: Option<&TimelineEvent>,
+        count: usize,
+        duration_min_ms: u64,
+    ) -> Self {
+        let (action, options) = split_request_label(request);
+        let title = if count > 1 { format!("{action} ×{count}") } else { action };
+        let result = match response {
+            Some(response) => format!("→ {}", shorten_value(&response.label, response)),
+            None => "no response".to_owned(),
+        };
+
+        // A conditional write is always linearizable, so its condition takes the place of the level.
+        let level = if options.starts_with(" if ") { "" } else { level_label(request, response) };
+        let wrap_width =
+            BOX_WRAP_WIDTH.max(Font::STRONG.width(&title)).max(Font::TAG.width(&result));
+        let wrap = |text: &str| {
+            // A long text widens the box, so that it takes no more than about four lines.
+            let width = wrap_width.max(Font::SMALL.width(text) / 3.0);
+            Font::SMALL.wrap(text.trim(), width).into_iter().map(|line| (line, Font::SMALL))
+        };
+
+        let mut lines = vec![(title, Font::STRONG)];
+        lines.extend(wrap(&format!("{level}{options}")));
+        lines.push((result, Font::TAG));
+        if let Some(response) = response {
+            if let Some(detail) = &response.detail {
+                lines.extend(wrap(&shorten(detail, DETAIL_CHARS_MAX)));
+            }
+
+            let duration_ms = response.at_ms.saturating_sub(request.at_ms);
+            if count == 1 && duration_ms >= duration_min_ms {
+                lines.push((format!("took {}", rounded_duration(duration_ms)), Font::SMALL));
+            }
+        }
+
+        // The tag may also use the padding on both sides of the text.
+        let tag_width =
+            remarked_event(request, response).map(|event| Font::TAG.width(&tag(event, 1)) - 10.0);
+        let widths = lines.iter().map(|(text, font)| font.width(text)).chain(tag_width);
+        Self { width: widths.fold(0.0, f32::max), lines, has_tag: tag_width.is_some() }
+    }
+
+    pub(super) fn height(&self) -> f32 {
+        self.lines.len() as f32 * BOX_LINE_HEIGHT + 6.5
+    }
+}
+
+/// Splits a label such as `PUT ada if absent ttl=5s` into the action and its options.
+fn split_request_label(request: &TimelineEvent) -> (String, &str) {
+    // Skip the method and the value, which may itself look like an option.
+    let label = &request.label;
+    let value_length = request.value.as_ref().map_or(0, |value| 1 + value.len());
+    let value_end = label.find(' ').unwrap_or(label.len()) + value_length;
+    let rest = label.get(value_end..).unwrap_or_default();
+
+    let starts = [" if ", " with ", " ttl="].into_iter().filter_map(|option| rest.find(option));
+    let (action, options) = label.split_at(starts.min().map_or(label.len(), |at| value_end + at));
+    (shorten_value(action, request), options)
+}
+
+/// Shortens an event's value where it occurs in `text`.
+fn shorten_value(text: &str, event: &TimelineEvent) -> String {
+    let (Some(value), Some(short)) = (&event.value, short_value(event)) else {
+        return text.to_owned();
+    };
+
+    // Match whole words only, because the value `1` also occurs in the status 201.
+    let padded = format!(" {text} ").replacen(&format!(" {value} "), &format!(" {short} "), 1);
+    padded.trim().to_owned()
+}
+
+fn short_value(event: &TimelineEvent) -> Option<String> {
+    event.short_value.clone().or_else(|| Some(shorten(event.value.as_ref()?, VALUE_CHARS_MAX)))
+}
+
+/// Returns how long a record has left to live when it is stored.
+pub(super) fn lifetime_label(event: &TimelineEvent) -> Option<String> {
+    let lifetime_ms = event.expires_at_ms?.checked_sub(event.at_ms)?;
+    Some(format!("expires in {}", rounded_duration(lifetime_ms)))
+}
+
+fn level_label<'a>(request: &'a TimelineEvent, response: Option<&TimelineEvent>) -> &'a str {
     match request.level.as_deref().unwrap_or_default() {
         "quorum" if response.is_some_and(|response| response.strict == Some(false)) => {
             "sloppy quorum"
@@ -52,25 +152,13 @@ pub(super) fn level_label<'a>(
     }
 }
 
-pub(super) fn result_label(response: Option<&TimelineEvent>) -> String {
-    response.map_or("no response".to_owned(), |response| format!("→ {}", label(response)))
-}
-
-/// Returns the minimum width of the box for a client operation.
-pub(super) fn operation_width(request: &TimelineEvent, response: Option<&TimelineEvent>) -> f32 {
-    let second_line = Font::SMALL.width(level_label(request, response))
-        + 4.0
-        + Font::TAG.width(&result_label(response));
-    Font::STRONG.width(&label(request)).max(second_line).max(76.0)
-}
-
-/// Whether an event is an acceptor's vote on a Paxos prepare or accept. Votes are drawn as badges.
-pub(super) fn is_vote(event: &TimelineEvent) -> bool {
-    event.kind == EventKind::Received
-        && matches!(event.message, Some(MessageKind::Prepare | MessageKind::Accept))
-}
-
-pub(super) fn is_repair(event: &TimelineEvent) -> bool {
-    use MessageKind::{AntiEntropy, Handoff, ReadRepair};
-    matches!(event.message, Some(Handoff | ReadRepair | AntiEntropy))
+fn rounded_duration(ms: u64) -> String {
+    let (unit_ms, unit) = match ms {
+        0 => return "<1 ms".to_owned(),
+        1..1000 => (1.0, "ms"),
+        1000..120_000 => (1000.0, "s"),
+        120_000..7_200_000 => (60_000.0, "min"),
+        _ => (3_600_000.0, "h"),
+    };
+    format!("{} {unit}", (ms as f64 / unit_ms * 10.0).round() / 10.0)
 }

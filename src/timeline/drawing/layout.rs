@@ -1,36 +1,19 @@
 //! Computes the position of everything in the diagram.
-//!
-//! Time runs from left to right but is not drawn to scale, because a write takes a millisecond
-//! while a hint may wait for minutes. Instead, each event is placed a small step after the previous
-//! one, or farther to the right if labels would otherwise overlap.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::canvas::Font;
-use super::labels;
-use crate::{EventKind, Timeline, TimelineEvent};
+use super::columns;
+use super::labels::BoxText;
+use crate::{EventKind, Story, Timeline, TimelineEvent};
 
 pub(super) const LEFT_MARGIN: f32 = 64.0;
 pub(super) const TOP_MARGIN: f32 = 42.0;
 pub(super) const BAND_HEIGHT: f32 = 26.0;
 pub(super) const HINT_HEIGHT: f32 = 16.0;
-pub(super) const OPERATION_HEIGHT: f32 = 36.0;
 const FAULT_HEIGHT: f32 = 20.0;
-const WIDTH_MIN: f32 = 680.0;
-/// The number of recent events that are drawn in full detail. Older messages between nodes are
-/// hidden, except for repairs and rejections.
-const DETAILED_EVENTS_MAX: usize = 160;
-/// The maximum number of events to draw. Older events only determine the state in which the diagram
-/// starts.
-const DRAWN_EVENTS_MAX: usize = 500;
-
-/// One of a node's horizontal strips, within which labels must not overlap.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Track<'a> {
-    Band,
-    Caption,
-    Hint(Option<&'a str>),
-}
+/// An operation that takes at least this long shows its duration.
+const SLOW_OPERATION_MS: u64 = 1000;
 
 /// A row of requests or faults that do not overlap in time.
 struct DiagramLane {
@@ -38,12 +21,19 @@ struct DiagramLane {
     events: Vec<usize>,
 }
 
-/// The layout of a diagram. Events are identified by their index in the timeline.
+/// The layout of a diagram. Events are identified by their position in the story.
 #[derive(Default)]
 pub(super) struct Geometry<'a> {
-    /// The horizontal position of each event. A hidden event shares its predecessor's position.
+    /// The horizontal position of each event.
     pub(super) event_x: Vec<f32>,
-    pub(super) is_drawn: Vec<bool>,
+    /// The horizontal position of each stretch of time that the story skips.
+    pub(super) break_x: Vec<f32>,
+    /// Maps each stored record that reaches its deadline to the position of that deadline.
+    pub(super) deadline_x: BTreeMap<usize, f32>,
+    /// Whether the node of each event has a band at that time, rather than a thin line.
+    pub(super) is_on_band: Vec<bool>,
+    /// The text of each request's box.
+    pub(super) boxes: BTreeMap<usize, BoxText>,
     /// Maps each request to its response, each fault to its end, and each message to its arrival.
     pub(super) end_by_start: BTreeMap<usize, usize>,
     /// The events whose label is drawn above their node's band.
@@ -59,9 +49,10 @@ pub(super) struct Geometry<'a> {
 }
 
 impl<'a> Geometry<'a> {
-    pub(super) fn from_timeline(timeline: &'a Timeline) -> Self {
+    pub(super) fn from_story(story: &'a Story) -> Self {
+        let timeline = &story.timeline;
         let events = &timeline.events;
-        let mut geometry = Self { is_drawn: choose_events(events), ..Self::default() };
+        let mut geometry = Self { is_on_band: find_bands(events), ..Self::default() };
         for (index, event) in events.iter().enumerate() {
             if !matches!(event.kind, EventKind::Lost | EventKind::Reply)
                 && let Some(cause) = event.follows
@@ -70,7 +61,8 @@ impl<'a> Geometry<'a> {
             }
         }
 
-        geometry.place_columns(events);
+        geometry.fill_boxes(story);
+        columns::place(story, &mut geometry);
         let clients_bottom = geometry.place_lanes(events, EventKind::Request, TOP_MARGIN);
         geometry.nodes_top = clients_bottom.max(TOP_MARGIN + 44.0) + 8.0;
         let nodes_bottom = geometry.place_bands(timeline);
@@ -78,53 +70,33 @@ impl<'a> Geometry<'a> {
         geometry
     }
 
-    /// Assigns a horizontal position to each event, and determines the width of the diagram.
-    fn place_columns(&mut self, events: &'a [TimelineEvent]) {
-        let mut x = LEFT_MARGIN;
-        let mut free_from: BTreeMap<(Option<&str>, Track), f32> = BTreeMap::new();
-        let mut last_sent = BTreeMap::new();
+    pub(super) fn width(&self) -> f32 {
+        self.right + 16.0
+    }
 
-        for (index, event) in events.iter().enumerate() {
-            if !self.is_drawn[index] {
-                self.event_x.push(x);
-                continue;
-            }
-            let node = event.node.as_deref();
+    fn fill_boxes(&mut self, story: &Story) {
+        // If a node was slowed down, the reader wants to compare the durations of all operations.
+        let events = &story.timeline.events;
+        let has_slow_node = events
+            .iter()
+            .any(|event| event.kind == EventKind::Fault && event.label.starts_with("slow"));
+        let duration_min_ms = if has_slow_node { 0 } else { SLOW_OPERATION_MS };
 
-            // When a node sends the same message to several peers, label only the first one.
-            if matches!(event.kind, EventKind::Request | EventKind::Response) {
-                last_sent.remove(&node);
+        for (index, (event, count)) in story.events().enumerate() {
+            if event.kind == EventKind::Request {
+                let response = self.end_by_start.get(&index).map(|end| &events[*end]);
+                self.boxes.insert(index, BoxText::new(event, response, count, duration_min_ms));
             }
-            let is_repeated = event.kind == EventKind::Sent
-                && last_sent.insert(node, &event.label) == Some(&event.label);
-            let widths = if is_repeated { Vec::new() } else { label_widths(event) };
-
-            // Move the event to the right, past the previous event and the event that caused it,
-            // until its labels no longer overlap earlier ones.
-            if !is_simultaneous_fault(events[..index].last(), event) {
-                x += step_width(event);
-            }
-            if let Some(cause) = event.follows.filter(|cause| *cause < index) {
-                x = x.max(self.event_x[cause] + min_width(&events[cause], Some(event)));
-            }
-            for (track, _) in &widths {
-                x = x.max(free_from.get(&(node, *track)).copied().unwrap_or(x));
-            }
-
-            for (track, width) in widths {
-                free_from.insert((node, track), x + width);
-                if track == Track::Caption {
-                    self.captioned_events.insert(index);
-                }
-            }
-            if !self.end_by_start.contains_key(&index) {
-                self.right = self.right.max(x + min_width(event, None) + 10.0);
-            }
-            self.event_x.push(x);
         }
+    }
 
-        self.right =
-            free_from.into_values().chain([x + 24.0, WIDTH_MIN]).fold(self.right, f32::max);
+    /// Returns the minimum distance between an event and the one that it causes.
+    pub(super) fn min_width(&self, index: usize, event: &TimelineEvent) -> f32 {
+        match event.kind {
+            EventKind::Request => self.boxes[&index].width,
+            EventKind::Fault => Font::TAG.width(&event.text) + 14.0,
+            _ => 16.0,
+        }
     }
 
     /// Returns the right end of a request or a fault.
@@ -132,25 +104,17 @@ impl<'a> Geometry<'a> {
         match self.end_by_start.get(&index) {
             Some(end) => self.event_x[*end],
             None if event.kind == EventKind::Fault => self.right,
-            None => self.event_x[index] + min_width(event, None),
+            None => self.event_x[index] + self.min_width(index, event),
         }
     }
 
     /// Puts each request or fault into the first free lane, and returns the bottom of the lanes.
     fn place_lanes(&mut self, events: &[TimelineEvent], kind: EventKind, mut y: f32) -> f32 {
-        let (height, margin) = match kind {
-            EventKind::Fault => (FAULT_HEIGHT, 0.0),
-            _ => (OPERATION_HEIGHT + 5.0, 16.0),
-        };
+        let margin = if kind == EventKind::Fault { 0.0 } else { 18.0 };
 
         let mut lanes: Vec<DiagramLane> = Vec::new();
         for (index, event) in events.iter().enumerate().filter(|(_, event)| event.kind == kind) {
             let right = self.end_x(index, event);
-            let is_hidden_request = kind == EventKind::Request && !self.is_drawn[index];
-            if right <= LEFT_MARGIN || is_hidden_request {
-                continue;
-            }
-
             match lanes.iter_mut().find(|lane| lane.right + margin <= self.event_x[index]) {
                 Some(lane) => {
                     lane.right = right;
@@ -161,13 +125,21 @@ impl<'a> Geometry<'a> {
         }
 
         for lane in lanes {
-            // A response with a note needs space for a tag above its box.
-            let mut ends = lane.events.iter().filter_map(|index| self.end_by_start.get(index));
-            if ends.any(|end| events[*end].note.is_some()) {
-                y += 16.0;
+            if lane
+                .events
+                .iter()
+                .any(|index| self.boxes.get(index).is_some_and(|text| text.has_tag))
+            {
+                y += 17.0;
             }
-            self.lane_y.extend(lane.events.into_iter().map(|index| (index, y + height / 2.0)));
-            y += height;
+
+            let top = y;
+            for index in lane.events {
+                let height =
+                    self.boxes.get(&index).map_or(FAULT_HEIGHT, |text| text.height() + 8.0);
+                self.lane_y.insert(index, top + height / 2.0);
+                y = y.max(top + height);
+            }
         }
         y
     }
@@ -202,76 +174,19 @@ impl<'a> Geometry<'a> {
     }
 }
 
-/// Returns whether each event should be drawn. Long timelines omit older routine messages.
-fn choose_events(events: &[TimelineEvent]) -> Vec<bool> {
-    use EventKind::{Lost, Received, Reply, Request, Sent};
-
-    // Start the fully detailed part of the diagram at a client request, so that no operation is
-    // shown with only some of its messages.
-    let recent = events.len().saturating_sub(DETAILED_EVENTS_MAX);
-    let starts_detail = |index: &usize| *index == 0 || events[*index].kind == Request;
-    let detailed_from = (recent..events.len()).find(starts_detail).unwrap_or(recent);
-
-    let mut is_drawn = vec![false; events.len()];
-    let candidates = events.iter().enumerate().rev().filter(|(index, event)| {
-        let is_message = matches!(event.kind, Sent | Received | Reply | Lost);
-        *index >= detailed_from || !is_message || event.failed || labels::is_repair(event)
-    });
-    for (index, _) in candidates.take(DRAWN_EVENTS_MAX) {
-        is_drawn[index] = true;
-    }
-    is_drawn
-}
-
-/// Whether two faults begin or end at the same time. A single command can replace one fault with
-/// another, and the diagram must not suggest that the cluster was healthy in between.
-fn is_simultaneous_fault(previous: Option<&TimelineEvent>, event: &TimelineEvent) -> bool {
-    let is_fault =
-        |event: &TimelineEvent| matches!(event.kind, EventKind::Fault | EventKind::Healed);
-    is_fault(event)
-        && previous.is_some_and(|previous| is_fault(previous) && previous.at_ms == event.at_ms)
-}
-
-/// Returns the distance from the previous event.
-fn step_width(event: &TimelineEvent) -> f32 {
-    match event.kind {
-        EventKind::Request => 26.0,
-        EventKind::Fault | EventKind::Healed => 14.0,
-        EventKind::Sent if labels::is_repair(event) => 12.0,
-        EventKind::Sent | EventKind::HintRemoved => 5.0,
-        EventKind::Gap => 1.0,
-        _ => 11.0,
-    }
-}
-
-/// Returns the minimum distance between an event and the one that it causes.
-fn min_width(event: &TimelineEvent, end: Option<&TimelineEvent>) -> f32 {
-    match event.kind {
-        EventKind::Request => labels::operation_width(event, end),
-        EventKind::Fault => Font::TAG.width(&event.text) + 14.0,
-        _ => 16.0,
-    }
-}
-
-/// Returns the tracks (horizontal strips) in which an event has labels, and the width needed in
-/// each.
-fn label_widths(event: &TimelineEvent) -> Vec<(Track<'_>, f32)> {
-    let contents = labels::contents_label(event);
-    let label_width = Font::TAG.width(&event.label);
-    let caption = (!event.label.is_empty()).then_some((Track::Caption, label_width + 12.0));
-    let band_width =
-        Font::STRONG.width(&contents) + Font::SMALL.width(&labels::rank_label(event)) + 26.0;
-    let band = (Track::Band, band_width);
-
-    match event.kind {
-        EventKind::Stored => [band].into_iter().chain(caption).collect(),
-        EventKind::Gap => vec![band],
-        EventKind::Fault | EventKind::Healed => vec![(Track::Band, 0.0)],
-        EventKind::Hinted | EventKind::HintRemoved => {
-            vec![(Track::Hint(event.peer.as_deref()), Font::SMALL.width(&contents) + 14.0)]
+/// Returns whether the node of each event has a band, which stands for a record or a gap.
+fn find_bands(events: &[TimelineEvent]) -> Vec<bool> {
+    let mut has_band = BTreeMap::new();
+    let mut is_on_band = Vec::new();
+    for event in events {
+        if matches!(event.kind, EventKind::Stored | EventKind::Gap) {
+            // A gap without a node applies to all of them.
+            if event.node.is_none() {
+                has_band.clear();
+            }
+            has_band.insert(&event.node, event.kind == EventKind::Gap || event.version.is_some());
         }
-        _ if labels::is_vote(event) => vec![(Track::Band, label_width + 11.0)],
-        EventKind::Sent | EventKind::Received => Vec::from_iter(caption),
-        _ => Vec::new(),
+        is_on_band.push(has_band.get(&event.node).or(has_band.get(&None)) == Some(&true));
     }
+    is_on_band
 }

@@ -1,30 +1,62 @@
-//! Draws a timeline as SVG. Clients are at the top, and faults and notes at the bottom. In between,
+//! Draws a story as SVG. Clients are at the top, and faults and notes at the bottom. In between,
 //! each node has a band: a horizontal bar that shows its stored record over time. No information is
 //! conveyed by color alone, so the diagram also works in grayscale.
 
 mod canvas;
+mod clients;
+mod columns;
 mod disks;
 mod labels;
 mod layout;
+mod legend;
 mod margins;
 mod messages;
 mod palette;
 
-use crate::{EventKind, Timeline, TimelineEvent};
-use canvas::{Canvas, Layer, Paint, escape};
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::story::Fit;
+use crate::{EventKind, Story, Timeline, TimelineEvent};
+use canvas::{Canvas, Layer, escape};
 use layout::{Geometry, TOP_MARGIN};
+use legend::Symbol;
+use margins::Footnote;
 use palette::Palette;
 
+/// If a diagram this wide is scaled to a column of 830 pixels, its smallest text is 10 pixels high.
+const COLUMN_WIDTH: f32 = 996.0;
+const SCREEN_WIDTH: f32 = 1366.0;
+/// The height that concurrent requests may take, which is enough for seven of them.
+const CLIENTS_HEIGHT_MAX: f32 = 440.0;
+
+/// Draws the story of a timeline, in as much detail as fits at a readable size.
 pub fn draw(timeline: &Timeline) -> String {
-    let events = &timeline.events;
-    let geometry = &Geometry::from_timeline(timeline);
+    draw_story(&Story::select(timeline, measure))
+}
+
+pub(crate) fn measure(story: &Story) -> Fit {
+    let geometry = Geometry::from_story(story);
+    match geometry.width() {
+        _ if geometry.nodes_top - TOP_MARGIN > CLIENTS_HEIGHT_MAX => Fit::TooLarge,
+        ..=COLUMN_WIDTH => Fit::Column,
+        ..=SCREEN_WIDTH => Fit::Screen,
+        _ => Fit::TooLarge,
+    }
+}
+
+/// Draws every event of a story, however much space that takes.
+pub fn draw_story(story: &Story) -> String {
+    let events = &story.timeline.events;
+    let geometry = &Geometry::from_story(story);
     let mut figure = Figure {
+        story,
         events,
         geometry,
         palette: Palette::from_events(events),
         canvas: Canvas::default(),
         shading_right_edge: 0.0,
-        notes: Vec::new(),
+        footnotes: BTreeMap::new(),
+        symbols: BTreeSet::new(),
     };
 
     figure.draw_bands();
@@ -33,29 +65,31 @@ pub fn draw(timeline: &Timeline) -> String {
         match event.kind {
             EventKind::Fault => figure.draw_fault(index),
             EventKind::Request => figure.draw_operation(index),
-            _ if geometry.is_drawn[index] => figure.draw_message(index),
-            _ => {}
+            _ if story.sources[index].is_carried && !event.is_timeout() => {}
+            _ => figure.draw_message(index),
         }
-        if geometry.is_drawn[index] {
-            figure.add_tooltip(index);
-        }
+        figure.add_tooltip(index);
     }
+    figure.draw_breaks();
 
-    let title = format!("Timeline of {}", labels::shorten(&timeline.key, 36));
+    let title = format!("Timeline of {}", labels::shorten(&story.timeline.key, 36));
     let height = figure.draw_margins(&title);
     let lanes = format!(r#"data-top="{TOP_MARGIN}" data-bottom="{}""#, geometry.bottom);
-    figure.canvas.finish(geometry.right + 16.0, height, &title, &lanes)
+    figure.canvas.finish(geometry.width(), height, &title, &lanes)
 }
 
 struct Figure<'a> {
+    story: &'a Story,
     events: &'a [TimelineEvent],
     geometry: &'a Geometry<'a>,
     palette: Palette<'a>,
     canvas: Canvas,
     /// The right edge of the area that has been shaded for faults so far.
     shading_right_edge: f32,
-    /// The footnotes, which are numbered from 1.
-    notes: Vec<(String, Paint)>,
+    /// The footnotes, keyed by their text.
+    footnotes: BTreeMap<String, Footnote>,
+    /// The symbols that have been drawn, and that the legend therefore has to explain.
+    symbols: BTreeSet<Symbol>,
 }
 
 impl Figure<'_> {
@@ -67,13 +101,14 @@ impl Figure<'_> {
     /// Adds an event's description as a tooltip. The console uses the tooltip to locate the event.
     fn add_tooltip(&mut self, index: usize) {
         let event = &self.events[index];
+        let source = self.story.sources[index].index;
         let x = self.geometry.event_x[index];
         let y = self.band_y(&event.node);
 
         let hover_target = format!(r#"<circle cx="{x:.1}" cy="{y}" r="9" fill-opacity="0"/>"#);
         let text = escape(&event.text);
         let group = format!(
-            r#"<g data-event="{index}" data-x="{x:.1}"><title>{text}</title>{hover_target}</g>"#
+            r#"<g data-event="{source}" data-x="{x:.1}"><title>{text}</title>{hover_target}</g>"#
         );
         self.canvas.push_markup(Layer::Front, &group);
     }

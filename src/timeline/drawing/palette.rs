@@ -48,16 +48,19 @@ impl<'a> Palette<'a> {
         Self(paints)
     }
 
+    /// Returns one of the colors in use.
+    pub(super) fn sample(&self) -> Paint {
+        self.0.values().next().copied().unwrap_or(NEUTRAL_PAINT)
+    }
+
     pub(super) fn paint(&self, event: &TimelineEvent) -> Paint {
         color_key(event).and_then(|value| self.0.get(value)).copied().unwrap_or(NEUTRAL_PAINT)
     }
 }
 
-/// Returns the string that determines an event's color. A truncated value is colored by its
-/// version, because different values can look the same after truncation.
+/// Returns the string that determines an event's color.
 fn color_key(event: &TimelineEvent) -> Option<&str> {
-    let value = event.value.as_deref()?;
-    if value.contains('…') { event.version.as_deref() } else { Some(value) }
+    event.short_value.as_deref().or(event.value.as_deref())
 }
 
 fn color_by_name(value: &str) -> Option<Paint> {

@@ -4,7 +4,7 @@ pub(super) mod service;
 
 use std::path::{Path, PathBuf};
 
-use a3_timeline::{EventKind, Timeline, draw};
+use a3_timeline::{EventKind, Story, Timeline, draw, draw_story};
 use clap::{Args, ValueEnum};
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 
@@ -22,6 +22,9 @@ pub(super) struct TimelineArgs {
     /// Start at this Unix time, in milliseconds.
     #[arg(long, value_name = "MS")]
     since: Option<u64>,
+    /// Show every event, instead of folding repetitions and fitting the diagram to a screen.
+    #[arg(long)]
+    all: bool,
     /// Cluster directory [default: A3_DEV_DIR, or the directory of the cluster that was started
     /// without --dir].
     #[arg(long)]
@@ -59,11 +62,14 @@ impl TimelineArgs {
         let Some(KeyArg(key)) = &self.key else { return self.print_keys(&dir).await };
 
         let timeline = fetch(&dir, key, self.since).await?;
-        match self.format {
-            TimelineFormat::Text => output::write(render_text(&timeline).as_bytes()),
-            TimelineFormat::Json => output::print_json(&timeline),
-            TimelineFormat::Svg => output::write(draw(&timeline).as_bytes()),
-        }
+        let rendered = match self.format {
+            TimelineFormat::Json => return output::print_json(&timeline),
+            TimelineFormat::Text if self.all => render_text(&Story::complete(&timeline)),
+            TimelineFormat::Text => render_text(&Story::without_repetitions(&timeline)),
+            TimelineFormat::Svg if self.all => draw_story(&Story::complete(&timeline)),
+            TimelineFormat::Svg => draw(&timeline),
+        };
+        output::write(rendered.as_bytes())
     }
 
     async fn print_keys(&self, dir: &Path) -> Result<(), CliError> {
@@ -95,15 +101,15 @@ pub(super) async fn fetch(
     a3_types::Key::new(key.to_vec()).map_err(|error| CliError::Usage(error.to_string()))?;
     let key = percent_encode(key, NON_ALPHANUMERIC).to_string();
     let reply: TimelineReply =
-        send_request(dir, &ControlRequest::Timeline { key, since_ms }).await?;
+        send_request(dir, &ControlRequest::Timeline { key, since_ms, all: false }).await?;
     Ok(reply.timeline)
 }
 
 /// Formats one line per event. Internal events are indented, so that client requests stand out.
-fn render_text(timeline: &Timeline) -> String {
-    let start_ms = timeline.events.first().map_or(0, |event| event.at_ms);
+fn render_text(story: &Story) -> String {
+    let start_ms = story.events().next().map_or(0, |(event, _)| event.at_ms);
     let mut text = String::new();
-    for event in &timeline.events {
+    for (event, count) in story.events() {
         let indent = match event.kind {
             EventKind::Request | EventKind::Response => "",
             EventKind::Fault | EventKind::Healed | EventKind::Gap => "-- ",
@@ -113,6 +119,13 @@ fn render_text(timeline: &Timeline) -> String {
 
         let seconds = event.at_ms.saturating_sub(start_ms) as f64 / 1000.0;
         text += &format!("{seconds:8.3}s  {indent}{}\n", event.text);
+        if count > 1 {
+            let repetition = match event.kind {
+                EventKind::Request => "the first of these requests (--all shows the others)",
+                _ => "the last of these responses",
+            };
+            text += &format!("{:11}×{count}: {repetition}\n", "");
+        }
         if let Some(remark) = event.remark() {
             text += &format!("{:11}!! {remark}\n", "");
         }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use a3_ports::{Clock as _, Spawn};
 use a3_protocol::faults::FaultName;
 use a3_timeline::recording::{ActiveFault, Collector, Moment};
-use a3_timeline::{Timeline, draw};
+use a3_timeline::{Story, Timeline, draw, draw_story};
 use a3_types::{Key, Level, NodeNum, Ttl, Version};
 use hyper::header::{HeaderValue, IF_MATCH, IF_NONE_MATCH};
 use hyper::{HeaderMap, Method};
@@ -20,6 +20,8 @@ use crate::cli::dev_control::state::{DevState, PAUSED, RUNNING};
 use crate::system::SystemClock;
 
 const SEND_TIMEOUT: Duration = Duration::from_secs(60);
+/// The limit for a diagram of all events, which the console fetches again whenever it refreshes.
+const CONSOLE_EVENTS_MAX: usize = 2000;
 
 #[derive(Serialize, Deserialize)]
 pub(in crate::cli::dev) struct TimelineReply {
@@ -54,6 +56,7 @@ pub(in crate::cli::dev) fn timeline(
     collector: &Collector,
     key: &str,
     since_ms: Option<u64>,
+    draws_all_events: bool,
     cutoff: Moment,
 ) -> Result<TimelineReply, CliError> {
     let key: Vec<u8> = percent_decode_str(key).collect();
@@ -64,7 +67,13 @@ pub(in crate::cli::dev) fn timeline(
             display_key(&key)
         ))
     })?;
-    Ok(TimelineReply { svg: draw(&timeline), timeline })
+
+    let svg = if draws_all_events {
+        draw_story(&Story::latest(&timeline, CONSOLE_EVENTS_MAX))
+    } else {
+        draw(&timeline)
+    };
+    Ok(TimelineReply { svg, timeline })
 }
 
 pub(in crate::cli::dev) fn recent_keys(collector: &Collector) -> Vec<RecentKeyRow> {

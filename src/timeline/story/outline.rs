@@ -1,0 +1,80 @@
+//! Rates every event of a timeline, so that stories of different lengths can be selected from it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::messages::{self, Importance, Purpose};
+use super::operations::{self, Operation};
+use crate::{EventKind, Timeline, TimelineEvent};
+
+pub(super) struct Outline<'a> {
+    pub(super) timeline: &'a Timeline,
+    /// The operations that remain after folding, in the order of their requests.
+    pub(super) operations: Vec<Operation>,
+    /// For each event, the remaining operation that it belongs to.
+    pub(super) owners: Vec<Option<Operation>>,
+    pub(super) importance: Vec<Importance>,
+}
+
+impl<'a> Outline<'a> {
+    pub(super) fn unfolded(timeline: &'a Timeline) -> Self {
+        Self::new(timeline, usize::MAX)
+    }
+
+    pub(super) fn new(timeline: &'a Timeline, repetitions_min: usize) -> Self {
+        let events = &timeline.events;
+        let unfolded = operations::pair(events);
+        let operations = operations::fold(events, &unfolded, repetitions_min);
+        let operation_at: BTreeMap<_, _> = operations
+            .iter()
+            .flat_map(|operation| [(operation.request, *operation), (operation.end(), *operation)])
+            .collect();
+
+        let requests = messages::owners(events, &unfolded);
+        let fates = messages::fates(events);
+        let purposes = purposes(events, &unfolded, &operation_at);
+
+        let mut outline = Self { timeline, operations, owners: Vec::new(), importance: Vec::new() };
+        for (index, event) in events.iter().enumerate() {
+            let owner = operation_at.get(&index).or_else(|| operation_at.get(&requests[index]?));
+            outline.owners.push(owner.copied());
+
+            let purpose = requests[index].and_then(|request| purposes.get(&request).copied());
+            outline.importance.push(match event.kind {
+                EventKind::Request | EventKind::Response if !operation_at.contains_key(&index) => {
+                    Importance::Repeated
+                }
+                _ if event.is_message() => {
+                    messages::importance(event, fates[index], purpose.unwrap_or_default())
+                }
+                _ => Importance::Essential,
+            });
+        }
+        outline
+    }
+
+    /// Returns whether each event is at least this important.
+    pub(super) fn select(&self, importance_min: Importance) -> Vec<bool> {
+        self.importance.iter().map(|importance| *importance >= importance_min).collect()
+    }
+}
+
+/// Describes each of the `unfolded` operations, keyed by the index of its request.
+fn purposes(
+    events: &[TimelineEvent],
+    unfolded: &[Operation],
+    remaining: &BTreeMap<usize, Operation>,
+) -> BTreeMap<usize, Purpose> {
+    let is_rejected_vote = |index: &usize| events[*index].is_vote() && events[*index].failed;
+    let rejections: BTreeSet<_> = (0..events.len()).filter(is_rejected_vote).collect();
+
+    let purpose = |operation: &Operation| {
+        let duration = operation.request..operation.response.unwrap_or(events.len());
+        Purpose {
+            is_repeated: !remaining.contains_key(&operation.request),
+            is_remarked: operation.remarked_event(events).is_some(),
+            is_contested: rejections.range(duration).next().is_some(),
+            has_written: operation.written_rank(events).is_some(),
+        }
+    };
+    unfolded.iter().map(|operation| (operation.request, purpose(operation))).collect()
+}

@@ -1,0 +1,361 @@
+use std::collections::{BTreeMap, BTreeSet};
+
+use proptest::prelude::*;
+
+use super::*;
+use crate::drawing::measure;
+use crate::{Anomaly, EventKind, MessageKind, draw, draw_story};
+
+const NODES: usize = 3;
+
+fn name(node: usize) -> String {
+    format!("n{}", node + 1)
+}
+
+fn event(kind: EventKind, node: usize) -> TimelineEvent {
+    TimelineEvent { kind, node: Some(name(node)), ..TimelineEvent::default() }
+}
+
+fn record(kind: EventKind, node: usize, rank: usize) -> TimelineEvent {
+    TimelineEvent {
+        value: Some(format!("value{rank}")),
+        version: Some(rank.to_string()),
+        rank: Some(rank),
+        ..event(kind, node)
+    }
+}
+
+/// A toy cluster that writes its own timeline. A node that is cut off misses writes.
+#[derive(Default)]
+struct Cluster {
+    events: Vec<TimelineEvent>,
+    disks: [usize; NODES],
+    cuts: [Option<usize>; NODES],
+    newest_rank: usize,
+    /// The responses that are still on their way to the clients.
+    responses: Vec<TimelineEvent>,
+}
+
+impl Cluster {
+    fn push(&mut self, event: TimelineEvent) -> Option<usize> {
+        self.events.push(event);
+        Some(self.events.len() - 1)
+    }
+
+    fn send(&mut self, from: usize, kind: MessageKind, arrival: TimelineEvent) {
+        let message = Some(kind);
+        let sent = TimelineEvent { message, rank: arrival.rank, ..event(EventKind::Sent, from) };
+        let follows = self.push(sent.clone());
+        let follows = self.push(TimelineEvent { message, follows, ..arrival });
+        self.push(TimelineEvent { kind: EventKind::Reply, follows, ..sent });
+    }
+
+    fn begin(&mut self, node: usize, label: String, response: TimelineEvent) {
+        let follows = self.push(TimelineEvent { label, ..event(EventKind::Request, node) });
+        self.responses.push(TimelineEvent { follows, ..response });
+    }
+
+    fn get(&mut self, node: usize) -> &mut Self {
+        let is_stale = self.disks[node] < self.newest_rank;
+        let response = TimelineEvent {
+            status: Some(200),
+            anomaly: is_stale.then_some(Anomaly::StaleRead),
+            note: is_stale.then(|| format!("v{} was acknowledged", self.newest_rank)),
+            ..record(EventKind::Response, node, self.disks[node])
+        };
+        self.begin(node, "GET".into(), response);
+        self.send(node, MessageKind::Read, event(EventKind::Received, (node + 1) % NODES));
+        self
+    }
+
+    fn failing_get(&mut self, node: usize) -> &mut Self {
+        let response = TimelineEvent { status: Some(503), ..event(EventKind::Response, node) };
+        self.begin(node, "GET".into(), response);
+        self
+    }
+
+    fn put(&mut self, node: usize) -> &mut Self {
+        self.newest_rank += 1;
+        let rank = self.newest_rank;
+        let response =
+            TimelineEvent { status: Some(200), ..record(EventKind::Response, node, rank) };
+        self.begin(node, format!("PUT value{rank}"), response);
+
+        for replica in 0..NODES {
+            if self.cuts[replica].is_some() {
+                let peer = Some(name(replica));
+                self.push(TimelineEvent { peer, ..record(EventKind::Hinted, node, rank) });
+            } else {
+                self.disks[replica] = rank;
+                self.send(node, MessageKind::Write, record(EventKind::Stored, replica, rank));
+            }
+        }
+        self
+    }
+
+    fn vote(&mut self, label: &str, failed: bool) -> &mut Self {
+        let vote = TimelineEvent { label: label.into(), failed, ..event(EventKind::Received, 1) };
+        self.send(0, MessageKind::Prepare, vote);
+        self
+    }
+
+    fn respond(&mut self) {
+        self.events.append(&mut self.responses);
+    }
+
+    fn toggle_cut(&mut self, node: usize) {
+        if let Some(fault) = self.cuts[node].take() {
+            self.push(TimelineEvent { follows: Some(fault), ..event(EventKind::Healed, node) });
+            self.disks[node] = self.newest_rank;
+            self.send(0, MessageKind::Handoff, record(EventKind::Stored, node, self.newest_rank));
+            self.push(TimelineEvent { peer: Some(name(node)), ..event(EventKind::HintRemoved, 0) });
+        } else {
+            let text = format!("{} is cut off", name(node));
+            self.cuts[node] = self.push(TimelineEvent { text, ..event(EventKind::Fault, node) });
+        }
+    }
+
+    fn repeat(&mut self, count: usize, request: fn(&mut Self) -> &mut Self) {
+        for _ in 0..count {
+            request(self).respond();
+        }
+    }
+
+    fn timeline(&self) -> Timeline {
+        let nodes = (0..NODES).map(name).collect();
+        Timeline { key: "k".into(), nodes, events: self.events.clone() }
+    }
+
+    fn story(&self) -> Story {
+        Story::select(&self.timeline(), measure)
+    }
+}
+
+fn requests(story: &Story) -> Vec<(&str, usize)> {
+    let requests = story.events().filter(|(event, _)| event.kind == EventKind::Request);
+    requests.map(|(event, count)| (event.label.as_str(), count)).collect()
+}
+
+#[test]
+fn short_timeline_is_told_in_full() {
+    let mut cluster = Cluster::default();
+    cluster.put(0).respond();
+    cluster.repeat(3, |cluster| cluster.get(1));
+
+    assert_eq!(cluster.story().timeline, cluster.timeline());
+    assert_eq!(Story::without_repetitions(&cluster.timeline()).timeline, cluster.timeline());
+    assert!(!draw(&cluster.timeline()).contains("Not shown"));
+}
+
+#[test]
+fn concurrent_polls_fold_by_node_and_outcome() {
+    let mut cluster = Cluster::default();
+    cluster.toggle_cut(2);
+    cluster.repeat(1000, |cluster| cluster.get(2).get(2).get(1));
+    cluster.put(0).respond();
+    cluster.repeat(10_000, |cluster| cluster.get(2));
+    cluster.toggle_cut(2);
+    cluster.repeat(30, |cluster| cluster.get(2));
+
+    let expected = [("GET", 2000), ("GET", 1000), ("PUT value1", 1), ("GET", 10_000), ("GET", 30)];
+    assert_eq!(requests(&cluster.story()), expected);
+    assert_eq!(requests(&Story::without_repetitions(&cluster.timeline())), expected);
+    assert_eq!(measure(&cluster.story()), Fit::Column);
+}
+
+#[test]
+fn repetition_ends_when_the_outcome_changes() {
+    let mut cluster = Cluster::default();
+    cluster.repeat(20, |cluster| cluster.get(0));
+    cluster.failing_get(0).respond();
+    cluster.repeat(30, |cluster| cluster.get(0));
+
+    assert_eq!(requests(&cluster.story()), [("GET", 20), ("GET", 1), ("GET", 30)]);
+}
+
+#[test]
+fn contested_round_outlasts_uncontested_ones() {
+    let mut cluster = Cluster::default();
+    cluster.repeat(5, |cluster| cluster.put(0).vote("P1", false).vote("P2", false));
+    cluster.put(0).vote("P4", false).vote("×3", true).respond();
+
+    let events = cluster.story().timeline.events;
+    let votes = events.iter().filter(|event| event.is_vote()).map(|event| &event.label);
+    assert_eq!(Vec::from_iter(votes), ["P4", "×3"]);
+}
+
+#[test]
+fn excerpt_shows_an_old_anomaly_with_its_cause_and_the_latest_request() {
+    let mut cluster = Cluster::default();
+    cluster.repeat(50, |cluster| cluster.put(0));
+    for _ in 0..2 {
+        cluster.toggle_cut(2);
+        cluster.put(0).respond();
+        cluster.get(2).respond();
+        cluster.toggle_cut(2);
+        cluster.repeat(50, |cluster| cluster.put(0));
+    }
+
+    let svg = draw(&cluster.timeline());
+    for text in
+        ["n3 is cut off", "PUT value102", "STALE READ (1)", "PUT value152", "events skipped"]
+    {
+        assert!(svg.contains(&format!(">{text}</text>")), "{text}");
+    }
+    assert!(svg.contains("Not shown: 1 stale read, 1 fault, "));
+}
+
+#[test]
+fn band_expires_only_if_its_record_outlives_the_deadline() {
+    for (lifetime_ms, expires) in [(5, true), (50, false)] {
+        // The stale read keeps an early record in the story, whose replacement is skipped.
+        let mut cluster = Cluster::default();
+        cluster.toggle_cut(2);
+        cluster.put(0).respond();
+        cluster.get(2).respond();
+        cluster.repeat(50, |cluster| cluster.put(0));
+        for (at_ms, event) in (0..).zip(&mut cluster.events) {
+            event.at_ms = at_ms;
+            event.expires_at_ms = Some(at_ms + lifetime_ms);
+        }
+
+        assert_eq!(draw(&cluster.timeline()).contains(">expired<"), expires);
+    }
+}
+
+#[test]
+fn legend_explains_only_the_symbols_in_use() {
+    let mut cluster = Cluster::default();
+    cluster.put(0).vote("P1", false).respond();
+
+    let svg = draw(&cluster.timeline());
+    let entries = [">message<", ">repair<", ">lost<", "promises ballot", "rejects ballot"];
+    assert_eq!(entries.map(|entry| svg.contains(entry)), [true, false, false, true, false]);
+}
+
+#[test]
+fn every_text_of_an_event_is_escaped() {
+    let markup = || "<b>\"é if </text>".to_owned();
+    let mut cluster = Cluster::default();
+    cluster.toggle_cut(2);
+    cluster.put(0).failing_get(2).respond();
+    for event in &mut cluster.events {
+        event.text = markup();
+        event.label = markup();
+        event.value = Some(markup());
+        event.note = Some(markup());
+        event.short_value = Some(markup());
+        event.detail = Some(markup());
+        event.tag = Some(markup());
+    }
+
+    let svg = draw(&Timeline { key: markup(), ..cluster.timeline() });
+    assert!(svg.contains("&lt;b&gt;"));
+    assert!(!svg.contains("<b>"));
+    assert_eq!(svg.matches("<text ").count(), svg.matches("</text>").count());
+}
+
+/// What a diagram shows behind an event: the bands, the hints, and the nodes that are cut off.
+#[derive(Clone, Debug, Default, PartialEq)]
+struct Background<'a> {
+    ranks: BTreeMap<(&'a Option<String>, &'a Option<String>), Option<usize>>,
+    faults: BTreeSet<&'a Option<String>>,
+}
+
+/// Returns the background after each event.
+fn backgrounds(events: &[TimelineEvent]) -> Vec<Background<'_>> {
+    let mut background = Background::default();
+    let mut backgrounds = Vec::new();
+    for event in events {
+        match event.kind {
+            EventKind::Stored | EventKind::Gap | EventKind::Hinted | EventKind::HintRemoved => {
+                background.ranks.insert((&event.node, &event.peer), event.rank);
+            }
+            EventKind::Fault => assert!(background.faults.insert(&event.node)),
+            EventKind::Healed => assert!(background.faults.remove(&event.node)),
+            _ => {}
+        }
+        backgrounds.push(background.clone());
+    }
+    backgrounds
+}
+
+fn assert_order_and_state_are_kept(timeline: &Timeline, story: &Story) {
+    assert!(story.sources.is_sorted_by(|earlier, later| earlier.index < later.index));
+
+    let actual = backgrounds(&timeline.events);
+    let shown = backgrounds(&story.timeline.events);
+    for (position, source) in story.sources.iter().enumerate() {
+        let event = &story.timeline.events[position];
+        let original = &timeline.events[source.index];
+        assert_eq!(&TimelineEvent { follows: original.follows, ..event.clone() }, original);
+        assert!(event.kind != EventKind::Response || event.follows.is_some());
+        if !source.is_carried {
+            assert_eq!(shown[position], actual[source.index]);
+        }
+    }
+    assert_eq!(shown.last(), actual.last());
+}
+
+/// Checks that each matching event is either in the story, or counted below the picture.
+fn assert_accounted_for(
+    timeline: &Timeline,
+    story: &Story,
+    noun: &str,
+    matches: fn(&TimelineEvent) -> bool,
+) {
+    let total = timeline.events.iter().filter(|event| matches(event)).count();
+    let shown: usize =
+        story.events().filter(|(event, _)| matches(event)).map(|(_, count)| count).sum();
+    if shown != total {
+        assert!(draw_story(story).contains(&format!(" {} {noun}", total - shown)));
+    }
+}
+
+fn timelines() -> impl Strategy<Value = Timeline> {
+    let step = (0..12, 0..NODES, prop::bool::weighted(0.7));
+    prop::collection::vec(step, 0..70).prop_map(|steps| {
+        let mut cluster = Cluster::default();
+        cluster.put(0).respond();
+        for (action, node, responds) in steps {
+            match action {
+                0 | 1 => cluster.toggle_cut(node),
+                2 => _ = cluster.push(event(EventKind::Gap, node)),
+                3 => _ = cluster.failing_get(node),
+                4 => _ = cluster.vote("P1", node == 0),
+                5 => cluster.repeat(6, |cluster| cluster.get(2)),
+                6..9 => _ = cluster.put(node),
+                _ => _ = cluster.get(node),
+            }
+            if responds {
+                cluster.respond();
+            }
+        }
+        cluster.timeline()
+    })
+}
+
+proptest! {
+    #[test]
+    fn story_fits_and_stays_true(timeline in timelines()) {
+        let is_anomaly = |event: &TimelineEvent| event.anomaly.is_some();
+        let is_fault = |event: &TimelineEvent| event.kind == EventKind::Fault;
+        let is_request = |event: &TimelineEvent| event.kind == EventKind::Request;
+
+        let selected = Story::select(&timeline, measure);
+        assert!(measure(&selected) <= Fit::Screen);
+        assert_eq!(
+            selected.timeline.events.iter().any(is_anomaly),
+            timeline.events.iter().any(is_anomaly)
+        );
+        assert_eq!(Story::complete(&timeline).timeline, timeline);
+
+        let folded = Story::without_repetitions(&timeline);
+        for story in [selected, folded, Story::latest(&timeline, 20)] {
+            assert_order_and_state_are_kept(&timeline, &story);
+            assert_accounted_for(&timeline, &story, "stale read", is_anomaly);
+            assert_accounted_for(&timeline, &story, "fault", is_fault);
+            assert_accounted_for(&timeline, &story, "request", is_request);
+        }
+    }
+}

@@ -1,0 +1,158 @@
+"""The timelines of programs that poll, lock and retry fit a laptop's screen, and still tell their story.
+
+Leaves each picture and its JSON under target/scripts/, as picture-KEY.svg and picture-KEY.json.
+"""
+
+import argparse
+import itertools
+import pathlib
+import random
+import re
+import threading
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from xml.etree import ElementTree
+
+import pytest
+from cluster import WORK, note, wait_until
+from dev_cluster import DevCluster, dev_cluster
+
+SCREEN_WIDTH = 1366
+POLLS = 1000
+DEADLINE = 120
+
+
+@pytest.fixture
+def dev() -> Iterator[DevCluster]:
+    with dev_cluster("--rf", "3", REQUEST_TIMEOUT="10s") as cluster:
+        yield cluster
+
+
+def check_picture(dev: DevCluster, key: str, *patterns: str) -> str:
+    """Checks that the picture fits the screen and that its visible text matches the patterns. Returns that text."""
+    for extension in ("json", "svg"):
+        pathlib.Path(WORK, f"picture-{key}.{extension}").write_text(dev.dev("timeline", key, "-o", extension))
+    picture = ElementTree.parse(pathlib.Path(WORK, f"picture-{key}.svg")).getroot()
+    text = " ".join((label.text or "").strip() for label in picture.findall(".//{*}text"))
+
+    note(f"{key}: {picture.attrib['width']} by {picture.attrib['height']} px")
+    assert int(picture.attrib["width"]) <= SCREEN_WIDTH
+    for pattern in patterns:
+        assert re.search(pattern, text), text
+    return text
+
+
+def poll_through_partition(dev: DevCluster, key: str, levels: dict[str, str]) -> None:
+    """Polls each node at its consistency level, during a cut, a write and a heal."""
+    polls: list[str] = []
+    done = threading.Event()
+
+    def poll(node: str) -> None:
+        while not done.wait(0.02):
+            dev.ask(node, "GET", f"/kv/{key}?consistency={levels[node]}")
+            polls.append(node)
+
+    def await_polls() -> None:
+        goal = len(polls) + POLLS // 4
+        wait_until("the clients have polled", lambda: len(polls) >= goal, DEADLINE)
+
+    assert dev.ask("n1", "PUT", f"/kv/{key}?consistency=all", "blue").ok
+    with ThreadPoolExecutor() as pool:
+        clients = pool.map(poll, levels)
+        try:
+            await_polls()
+            dev.dev("cut", "n3")
+            await_polls()
+            assert dev.ask("n1", "PUT", f"/kv/{key}", "green").ok
+            await_polls()
+            dev.dev("heal")
+            wait_until("n3 catches up", lambda: dev.ask("n3", "GET", f"/kv/{key}?consistency=one").body == b"green", DEADLINE)
+            await_polls()
+        finally:
+            done.set()
+        list(clients)
+
+
+@pytest.mark.parametrize("clients", ["one", "three"])
+def test_polling(dev: DevCluster, clients: str) -> None:
+    """Clients poll a key through a partition."""
+    key, levels = ("color", {"n3": "one"}) if clients == "one" else ("theme", {"n1": "quorum", "n2": "quorum", "n3": "one"})
+    poll_through_partition(dev, key, levels)
+
+    check_picture(dev, key, "PUT blue", "PUT green", r"GET \u00d7\d+", "STALE READ", "n3 is cut off")
+    assert len(dev.dev("timeline", key).splitlines()) < POLLS / 4
+    assert dev.dev("timeline", key, "--all").count("sends GET") >= POLLS
+    assert dev.dev("timeline", key, "--all", "-o", "svg").count(">GET<") >= POLLS
+
+
+def acquire(dev: DevCluster, node: str, path: str, holder: str) -> dict[str, str]:
+    """Waits for a lock, and returns the condition under which its holder may change it."""
+
+    def attempt() -> str | None:
+        answer = dev.ask(node, "PUT", path, holder, {"If-None-Match": "*"})
+        return answer.headers["ETag"] if answer.ok else None
+
+    return {"If-Match": wait_until(f"{holder} has the lock", attempt, DEADLINE, every=0.1)}
+
+
+def test_lock(dev: DevCluster) -> None:
+    """Three workers take turns on a lock."""
+
+    def work(node: str, holder: str) -> None:
+        condition = acquire(dev, node, "/kv/printer?ttl=30s", holder)
+        time.sleep(1)  # The work that the others wait for.
+        assert dev.ask(node, "DELETE", "/kv/printer", None, condition).ok
+
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(work, ("n1", "n2", "n3"), ("ada", "bob", "eve")))
+
+    text = check_picture(dev, "printer", "412")
+    assert text.count("DELETE") == 3
+
+
+def test_lease(dev: DevCluster) -> None:
+    """A lease expires while its holder is paused, and the holder's late renewal fails."""
+    path = "/kv/leader?ttl=3s"
+    renewal = dev.ask("n1", "PATCH", path, None, acquire(dev, "n1", path, "ada"))
+    acquire(dev, "n2", path, "bob")
+    assert not dev.ask("n1", "PATCH", path, None, {"If-Match": renewal.headers["ETag"]}).ok
+
+    check_picture(dev, "leader", "PUT ada", "PUT bob", "expired", "412")
+
+
+def test_retry(dev: DevCluster) -> None:
+    """The response to an increment is lost, and the client retries at another node."""
+    path = "/kv/visits?add=1"
+    assert dev.ask("n1", "PATCH", path, None, {"Idempotency-Key": "first"}).ok
+    dev.dev("drop", "n1")
+    assert not dev.ask("n1", "PATCH", path, None, {"Idempotency-Key": "second"}).ok
+    assert dev.ask("n2", "PATCH", path, None, {"Idempotency-Key": "second"}).ok
+    assert dev.ask("n2", "GET", "/kv/visits").body == b"2"
+
+    check_picture(dev, "visits", "lost", "already applied")
+
+
+def test_chaos(options: argparse.Namespace) -> None:
+    """The picture of a busy key shows an anomaly with the write that it contradicts, and says what it left out."""
+    values = itertools.count(100)
+    with dev_cluster("--rf", "3", "--chaos", str(options.seed)) as dev, ThreadPoolExecutor() as pool:
+        end = time.monotonic() + 45
+
+        def client(number: int) -> None:
+            rng = random.Random(options.seed + number)
+            while time.monotonic() < end:
+                node = f"n{rng.randint(1, 3)}"
+                if rng.random() < 0.3:
+                    dev.ask(node, "PUT", "/kv/price", str(next(values)))
+                else:
+                    dev.ask(node, "GET", "/kv/price?consistency=one")
+                time.sleep(0.1)  # At this pace, the recording spans several faults.
+
+        list(pool.map(client, range(3)))
+
+        text = check_picture(dev, "price", r"Not shown: .*\d+ requests")
+        if any("anomaly" in event for event in dev.events("price")):
+            contradicted = re.search(r"(?:STALE READ:|was written after) (\d+) ", text)
+            assert contradicted, text
+            assert f"PUT {contradicted[1]}" in text
