@@ -1,11 +1,13 @@
 //! What a node observes about a key. These types borrow their data, so recording never copies more
-//! than the start of a value.
+//! than the two ends of a value.
 
 use a3_types::{Ballot, Content, NodeNum, Record, Version};
 use serde::{Deserialize, Serialize, Serializer};
+use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{Cause, MessageKind};
 
+/// How much is recorded of each end of a value.
 const EXCERPT_BYTES_MAX: usize = 64;
 
 /// A timestamp in nanoseconds on the machine's monotonic clock. A node never gives two observations
@@ -23,6 +25,11 @@ pub(crate) struct TimedObservation<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) enum Observation<'a> {
     Request(#[serde(borrow)] ClientRequest<'a>),
+    /// Identifies a request that has an idempotency key. All of its attempts have the same hash.
+    IdempotencyKey {
+        request: Moment,
+        hash: u64,
+    },
     Response {
         request: Moment,
         response: ClientResponse<'a>,
@@ -73,6 +80,18 @@ pub(crate) enum Observation<'a> {
     Gap(GapReason),
 }
 
+impl Observation<'_> {
+    /// Whether this is the departure, the arrival or the result of a read between nodes.
+    pub(crate) fn is_read_message(&self) -> bool {
+        matches!(
+            self,
+            Self::Sent { kind: MessageKind::Read, .. }
+                | Self::Handled { subject: SubjectId::Read, .. }
+                | Self::Replied { result: Ok(Reaction::Found(_)), .. }
+        )
+    }
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum GapReason {
     /// Old events were dropped to limit memory.
@@ -85,17 +104,25 @@ pub(crate) enum GapReason {
     UnknownDisk,
 }
 
-/// The start of a value, and its full length.
-#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+/// Enough of a value to show it, and to tell it apart from others.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Excerpt<'a> {
     #[serde(serialize_with = "as_bytes")]
     pub(crate) start: &'a [u8],
+    /// The last bytes, as far as they are not part of `start`.
+    #[serde(serialize_with = "as_bytes")]
+    pub(crate) end: &'a [u8],
+    /// The hash of the bytes between `start` and `end`, if there are any.
+    pub(crate) middle_hash: Option<u64>,
     pub(crate) length: usize,
 }
 
 impl<'a> Excerpt<'a> {
     pub fn from_value(value: &'a [u8]) -> Self {
-        Self { start: &value[..value.len().min(EXCERPT_BYTES_MAX)], length: value.len() }
+        let (start, rest) = value.split_at(value.len().min(EXCERPT_BYTES_MAX));
+        let (middle, end) = rest.split_at(rest.len().saturating_sub(EXCERPT_BYTES_MAX));
+        let middle_hash = (!middle.is_empty()).then(|| xxh3_64(middle));
+        Self { start, end, middle_hash, length: value.len() }
     }
 }
 
@@ -105,6 +132,7 @@ pub(crate) struct RecordExcerpt<'a> {
     /// `None` for a tombstone.
     #[serde(borrow)]
     pub(crate) value: Option<Excerpt<'a>>,
+    pub(crate) expires_at_ms: Option<u64>,
 }
 
 impl<'a> RecordExcerpt<'a> {
@@ -113,7 +141,7 @@ impl<'a> RecordExcerpt<'a> {
             Content::Value { bytes, .. } => Some(Excerpt::from_value(bytes)),
             Content::Tombstone => None,
         };
-        Self { version: record.version, value }
+        Self { version: record.version, value, expires_at_ms: record.expires_at_ms() }
     }
 }
 
@@ -157,6 +185,10 @@ pub struct ClientResponse<'a> {
     pub purged_up_to: Option<Version>,
     /// The error code, if the request failed.
     pub problem: Option<&'a str>,
+    /// Why the request failed. The recorder truncates a long text.
+    pub detail: Option<&'a str>,
+    /// Whether a failed write took effect: `applied`, `not_applied` or `unknown`.
+    pub outcome: Option<&'a str>,
 }
 
 /// What a message is about.

@@ -12,7 +12,8 @@ use crate::*;
 
 const N1: NodeNum = NodeNum(1);
 const N2: NodeNum = NodeNum(2);
-const PUT: RequestAction = RequestAction::Put(Excerpt { start: b"v", length: 1 });
+const PUT: RequestAction =
+    RequestAction::Put(Excerpt { start: b"v", end: b"", middle_hash: None, length: 1 });
 
 fn key() -> Key {
     Key::new("<k>").unwrap()
@@ -168,15 +169,52 @@ async fn commit_that_never_finishes_is_a_gap() {
 async fn trimmed_log_shows_a_gap_and_keeps_the_state_of_each_disk() {
     let recording = Recording::new();
     recording.store(1, b"blue");
-    for _ in 0..5000 {
+    for _ in 0..20_000 {
         recording.run(RequestAction::Get, 1);
     }
 
     let timeline = recording.timeline().await;
     assert_eq!(timeline.events[0].kind, EventKind::Gap);
     assert_eq!(timeline.events[1].value.as_deref(), Some("blue"));
-    assert!(timeline.events.len() < 10_000);
+    assert!(timeline.events.len() < 40_000);
     assert!(draw(&timeline).contains(">blue<"));
+}
+
+#[tokio::test]
+async fn polling_does_not_displace_an_early_write() {
+    let recording = Recording::new();
+    recording.run(PUT, 1);
+    let subject = Subject { id: SubjectId::Read, proposed: None };
+    for _ in 0..4000 {
+        let request = recording.begin(RequestAction::Get, false);
+        for _ in 0..10 {
+            recording
+                .n1
+                .record(&key(), &Observation::Sent { to: N2, kind: MessageKind::Read, subject });
+        }
+        recording.end(request, 1);
+    }
+
+    let events = recording.timeline().await.events;
+    assert_eq!(events[0].label, "PUT v");
+    assert_eq!(events[events.len() - 2].message, Some(MessageKind::Read));
+}
+
+#[tokio::test]
+async fn error_details_are_truncated_and_escaped() {
+    let recording = Recording::new();
+    let detail = "<b>".to_owned() + &"€".repeat(1 << 20);
+    let failure = ClientResponse {
+        status: 503,
+        problem: Some("unavailable"),
+        detail: Some(&detail),
+        ..Default::default()
+    };
+    recording.n1.record_response(&key(), recording.begin(PUT, false), failure);
+
+    let timeline = recording.timeline().await;
+    assert_eq!(timeline.events[1].detail.as_deref(), Some(&detail[..198]));
+    assert!(!draw(&timeline).contains("<b>"));
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Records client operations for the timeline on nodes that were started by `a3 dev`.
 
 use a3_node::kv::batch::{BatchError, BatchOperation, BatchResult};
-use a3_node::kv::request::{Edit, Failure, Get, NewContent, ReadResult, Receipt, Write};
+use a3_node::kv::request::{Edit, Failure, Get, NewContent, Outcome, ReadResult, Receipt, Write};
 use a3_timeline::recording::{
     ClientRequest, ClientResponse, Excerpt, Moment, Precondition, Recorder, RequestAction,
 };
@@ -40,10 +40,14 @@ impl<'a> RecordedOperation<'a> {
                     has_idempotency_key: put.idempotency.is_some(),
                     ..edit_request(&put.edit)
                 };
-                Self {
-                    kind: Some(WriteKind::from_edit(&put.edit)),
-                    ..Self::begin(api, &put.key, describe)
+                let operation = Self::begin(api, &put.key, describe);
+
+                if let Some((recorder, key, request)) = &operation.request
+                    && let Some(id) = put.idempotency
+                {
+                    recorder.record_idempotency_key(key, *request, id);
                 }
+                Self { kind: Some(WriteKind::from_edit(&put.edit)), ..operation }
             }
         }
     }
@@ -72,32 +76,33 @@ impl<'a> RecordedOperation<'a> {
     }
 
     pub(super) fn end_read(self, result: Result<&ReadResult, &Failure>) {
-        self.end(|| {
-            result.map_or_else(failure_response, |found| ClientResponse {
+        match result {
+            Ok(found) => self.end(|| ClientResponse {
                 status: if found.live { 200 } else { 404 },
                 version: found.record.as_ref().map(|record| record.version),
                 value: found.live.then(|| Excerpt::from_value(found.value())),
                 strict: Some(found.strict),
                 purged_up_to: found.record.is_none().then_some(found.purged_up_to),
-                problem: None,
-            })
-        });
+                ..ClientResponse::default()
+            }),
+            Err(failure) => self.end_with_failure(failure),
+        }
     }
 
     pub(super) fn end_write(self, result: Result<&Receipt, &Failure>) {
         let kind = self.kind.unwrap_or(WriteKind::Put);
-        self.end(|| match result {
-            Ok(receipt) => ClientResponse {
+        match result {
+            Ok(receipt) => self.end(|| ClientResponse {
                 status: kind.status(receipt).as_u16(),
                 version: Some(receipt.version),
                 strict: Some(receipt.strict),
                 ..ClientResponse::default()
-            },
+            }),
             Err(failure) if kind.is_touch_of_missing_key(failure) => {
-                problem_response(Code::NoSuchKey)
+                self.end_with_rejection(Code::NoSuchKey);
             }
-            Err(failure) => failure_response(failure),
-        });
+            Err(failure) => self.end_with_failure(failure),
+        }
     }
 
     pub(super) fn end_in_batch(self, result: &Result<BatchResult, BatchError>) {
@@ -105,9 +110,37 @@ impl<'a> RecordedOperation<'a> {
             Ok(BatchResult::Found(found)) => self.end_read(Ok(found)),
             Ok(BatchResult::Wrote(receipt)) => self.end_write(Ok(receipt)),
             Err(BatchError::Failed(failure)) => self.end_write(Err(failure)),
-            Err(BatchError::DeadlinePassed) => self.end(|| problem_response(Code::TimedOut)),
-            Err(BatchError::ResponseFull) => self.end(|| problem_response(Code::BatchFull)),
+            Err(BatchError::DeadlinePassed) => self.end_with_rejection(Code::TimedOut),
+            Err(BatchError::ResponseFull) => self.end_with_rejection(Code::BatchFull),
         }
+    }
+
+    fn end_with_failure(self, failure: &Failure) {
+        if self.request.is_none() {
+            return;
+        }
+
+        let operation =
+            if self.kind.is_some() { FailedOperation::Write } else { FailedOperation::Read };
+        let problem = failure_problem(operation, failure.clone());
+        let outcome = problem.to_document(None).outcome.map(|outcome| outcome.to_string());
+        let version = failure.failed_condition.as_ref().and_then(|current| current.version);
+
+        // The first sentence gives the reason, and any others give advice. For a failed condition,
+        // the current version is reason enough.
+        let detail = if version.is_some() { None } else { problem.detail().split(". ").next() };
+        self.end(|| ClientResponse {
+            version,
+            detail,
+            outcome: outcome.as_deref(),
+            ..problem_response(problem.code())
+        });
+    }
+
+    /// Ends an operation that was rejected before it could change anything.
+    fn end_with_rejection(self, code: Code) {
+        let outcome = self.kind.is_some().then_some(Outcome::NotApplied.as_str());
+        self.end(|| ClientResponse { outcome, ..problem_response(code) });
     }
 
     fn end<'r>(self, describe: impl FnOnce() -> ClientResponse<'r>) {
@@ -161,14 +194,6 @@ fn precondition(condition: &Condition) -> Option<Precondition> {
         (Some(EntityTags::Of(tags)), None) if tags.len() == 1 => Precondition::Version(tags[0]),
         _ => Precondition::Other,
     })
-}
-
-fn failure_response<'r>(failure: &Failure) -> ClientResponse<'r> {
-    let version = failure.failed_condition.as_ref().and_then(|current| current.version);
-    ClientResponse {
-        version,
-        ..problem_response(failure_problem(FailedOperation::Write, failure.clone()).code())
-    }
 }
 
 fn problem_response<'r>(code: Code) -> ClientResponse<'r> {

@@ -23,108 +23,45 @@ struct AcknowledgedWrite {
     allows_absence: bool,
 }
 
-/// What clients have learned from the responses up to some point in time.
-#[derive(Clone, Copy, Default)]
-struct ClientKnowledge {
-    newest_write: Option<AcknowledgedWrite>,
-    newest_read: Option<Version>,
-    /// How many reads have returned `newest_read`.
-    newest_read_count: usize,
-}
-
-impl ClientKnowledge {
-    fn update(&mut self, request: &ClientRequest<'_>, version: Version) {
-        if request.action != RequestAction::Get {
-            let allows_absence =
-                request.action == RequestAction::Delete || request.ttl_ms.is_some();
-            let write = AcknowledgedWrite { version, allows_absence };
-            self.newest_write = self.newest_write.max(Some(write));
-        } else if self.newest_read < Some(version) {
-            self.newest_read = Some(version);
-            self.newest_read_count = 1;
-        } else if self.newest_read == Some(version) {
-            self.newest_read_count += 1;
-        }
-    }
-}
-
-/// Counts the unconditional puts that may have been based on the same version. A put is attributed
-/// to the newest version that any client had read when the put began.
-#[derive(Default)]
-struct Overwrites {
-    count: usize,
-    /// How many times the version had been read when the last of these puts began.
-    read_count: usize,
-    /// The index of the last response to one of these puts.
-    last_response: usize,
-}
-
 impl Narrator<'_> {
     /// Returns remarks about suspicious responses, keyed by the index of the response.
     pub(super) fn remarks(&self) -> BTreeMap<usize, Remark> {
         let mut remarks = BTreeMap::new();
-        let mut knowledge = ClientKnowledge::default();
+        let mut newest_write = None;
         let mut requests = BTreeMap::new();
-        let mut overwrites_by_version: BTreeMap<Version, Overwrites> = BTreeMap::new();
 
         for (index, entry) in self.observations.iter().enumerate() {
             // Remember what clients knew when the request began, in order to check the response
             // later.
             if let Observation::Request(request) = entry.observation {
-                requests.insert(index, (request, knowledge));
+                requests.insert(index, (request, newest_write));
             }
             let Observation::Response { response, .. } = entry.observation else { continue };
             let Some(origin) = self.links.origin.get(&index) else { continue };
-            let Some((request, prior)) = requests.get(origin) else { continue };
+            let Some((request, prior_write)) = requests.get(origin) else { continue };
             if response.problem.is_some() || self.dropped_responses.contains(&index) {
                 continue;
             }
 
-            if let Some(write) = prior.newest_write
+            if let Some(write) = *prior_write
                 && let Some(remark) = self.detect_anomaly(request, &response, write)
             {
                 remarks.insert(index, remark);
             }
-            knowledge.update(request, response.version.unwrap_or_default());
 
-            if matches!(request.action, RequestAction::Put(_))
-                && request.condition.is_none()
-                && let Some(version) = prior.newest_read
-            {
-                let overwrites = overwrites_by_version.entry(version).or_default();
-                overwrites.count += 1;
-                overwrites.read_count = overwrites.read_count.max(prior.newest_read_count);
-                overwrites.last_response = index;
+            if request.action != RequestAction::Get {
+                let version = response.version.unwrap_or_default();
+                let allows_absence =
+                    request.action == RequestAction::Delete || request.ttl_ms.is_some();
+                newest_write =
+                    newest_write.max(Some(AcknowledgedWrite { version, allows_absence }));
             }
         }
 
-        for (version, overwrites) in overwrites_by_version {
-            if let Some(remark) = self.possible_lost_update(version, &overwrites) {
-                remarks.entry(overwrites.last_response).or_insert(remark);
-            }
+        for (index, note) in self.lost_update_notes() {
+            remarks.entry(index).or_insert(Remark { anomaly: None, note });
         }
         remarks
-    }
-
-    /// Flags a version that was read and then overwritten more than once. The recording cannot tell
-    /// which client sent each request, so this is only a note rather than an anomaly.
-    fn possible_lost_update(&self, version: Version, overwrites: &Overwrites) -> Option<Remark> {
-        let Overwrites { count, read_count: readers, .. } = *overwrites;
-        if count < 2 || readers < 2 {
-            return None;
-        }
-
-        let record = if version == Version::default() {
-            "no value".into()
-        } else {
-            self.names.describe_record(version)
-        };
-        let note = format!(
-            "The same version, {record}, was read {readers} times and then overwritten {count} \
-             times without a condition. If the writes built on those reads, only one of the \
-             updates survives"
-        );
-        Some(Remark { anomaly: None, note })
     }
 
     /// Checks a response for a stale read or a lost write. `earlier` is the newest write that was

@@ -3,10 +3,12 @@
 
 use std::collections::BTreeMap;
 
-use a3_types::NodeNum;
+use a3_types::{NodeNum, Version};
 
 use crate::Cause;
-use crate::observation::{MessageLoss, Moment, Observation, Reaction, SubjectId, TimedObservation};
+use crate::observation::{
+    ClientRequest, MessageLoss, Moment, Observation, Reaction, SubjectId, TimedObservation,
+};
 
 #[derive(Default)]
 pub(super) struct CausalLinks {
@@ -17,7 +19,7 @@ pub(super) struct CausalLinks {
     pub(super) arrival: BTreeMap<usize, usize>,
     /// Maps each sent message to its reply, each request to its response, and each fault to its
     /// `Healed` observation.
-    completion: BTreeMap<usize, usize>,
+    pub(super) completion: BTreeMap<usize, usize>,
 }
 
 impl CausalLinks {
@@ -34,6 +36,11 @@ impl CausalLinks {
             match entry.observation {
                 Observation::Request(_) | Observation::Sent { .. } | Observation::Fault { .. } => {
                     by_id.insert((entry.node, entry.at), index);
+                }
+                Observation::IdempotencyKey { request, .. } => {
+                    if let Some(origin) = by_id.get(&(entry.node, request)) {
+                        self.origin.insert(index, *origin);
+                    }
                 }
                 Observation::Response { request: id, .. }
                 | Observation::Replied { sent: id, .. }
@@ -109,6 +116,33 @@ impl CausalLinks {
             .iter()
             .position(got_this_reply)
             .or_else(|| candidates.iter().rposition(got_no_reply))
+    }
+
+    /// Returns the request that a response answers, along with its index.
+    pub(super) fn request_of<'a>(
+        &self,
+        observations: &[TimedObservation<'a>],
+        response: usize,
+    ) -> Option<(usize, ClientRequest<'a>)> {
+        let index = *self.origin.get(&response)?;
+        match observations[index].observation {
+            Observation::Request(request) => Some((index, request)),
+            _ => None,
+        }
+    }
+
+    /// Returns the version that a request read or wrote, if it succeeded.
+    pub(super) fn resulting_version(
+        &self,
+        observations: &[TimedObservation<'_>],
+        request: usize,
+    ) -> Option<Version> {
+        match observations[*self.completion.get(&request)?].observation {
+            Observation::Response { response, .. } if response.problem.is_none() => {
+                response.version
+            }
+            _ => None,
+        }
     }
 
     /// Returns the outcome of a message as its sender saw it.

@@ -2,18 +2,27 @@
 
 mod anomalies;
 mod clients;
+mod expiries;
 mod links;
+mod lost_updates;
 mod names;
+mod purposes;
 mod replicas;
+mod retries;
+#[cfg(test)]
+mod tests;
+mod values;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use a3_types::NodeNum;
 
 use crate::observation::{GapReason, Moment, Observation, TimedObservation};
-use crate::{EventKind, MessageKind, Timeline, TimelineEvent};
+use crate::{EventKind, Timeline, TimelineEvent};
+use expiries::Expiries;
 use links::CausalLinks;
 use names::ShortNames;
+use retries::Retries;
 
 pub(crate) fn build_timeline(
     key: &[u8],
@@ -21,14 +30,7 @@ pub(crate) fn build_timeline(
     observations: &[TimedObservation<'_>],
     unix_ms: impl Fn(Moment) -> u64,
 ) -> Timeline {
-    let links = CausalLinks::from_observations(observations);
-    let dropped_responses = clients::dropped_responses(observations);
-    let narrator = Narrator {
-        observations,
-        links,
-        names: ShortNames::from_entries(observations),
-        dropped_responses,
-    };
+    let narrator = Narrator::new(observations);
     let mut remarks = narrator.remarks();
 
     let mut events = Vec::new();
@@ -37,16 +39,17 @@ pub(crate) fn build_timeline(
     let mut positions = BTreeMap::new();
     for (index, entry) in observations.iter().enumerate() {
         let Some(mut event) = narrator.event(index) else { continue };
-        // Skip reads before the first request. They come from inspection tools such as `a3 where`.
-        if events.is_empty() && event.message == Some(MessageKind::Read) {
-            continue;
-        }
 
         let follows = event.follows.or(narrator.links.origin.get(&index).copied());
         event.follows = follows.and_then(|cause| positions.get(&cause).copied());
         let affects_all_nodes = entry.observation == Observation::Gap(GapReason::Trimmed);
         event.node = if affects_all_nodes { None } else { Some(entry.node.to_string()) };
         event.at_ms = unix_ms(entry.at);
+        if event.kind == EventKind::Stored
+            && let Some(deadline_ms) = event.expires_at_ms
+        {
+            event.text += &deadline_clause(deadline_ms, event.at_ms);
+        }
         if let Some(remark) = remarks.remove(&index) {
             event.anomaly = remark.anomaly;
             event.note = Some(remark.note);
@@ -66,9 +69,29 @@ struct Narrator<'a> {
     links: CausalLinks,
     names: ShortNames<'a>,
     dropped_responses: BTreeSet<usize>,
+    retries: Retries,
+    expiries: Expiries,
+    /// See [`purposes::inspections`].
+    inspections: BTreeSet<usize>,
+    /// See [`purposes::confirmations`].
+    confirmations: BTreeSet<usize>,
 }
 
-impl Narrator<'_> {
+impl<'a> Narrator<'a> {
+    fn new(observations: &'a [TimedObservation<'a>]) -> Self {
+        let links = CausalLinks::from_observations(observations);
+        Self {
+            observations,
+            names: ShortNames::from_entries(observations, &links),
+            dropped_responses: clients::dropped_responses(observations),
+            retries: Retries::from_observations(observations, &links),
+            expiries: Expiries::from_observations(observations),
+            inspections: purposes::inspections(observations, &links),
+            confirmations: purposes::confirmations(observations, &links),
+            links,
+        }
+    }
+
     /// Describes the observation at `index`. Returns `None` if another event already covers it, or
     /// if the request or message that it belongs to is not part of the timeline.
     fn event(&self, index: usize) -> Option<TimelineEvent> {
@@ -78,7 +101,7 @@ impl Narrator<'_> {
         };
 
         match observation {
-            Observation::Request(request) => Some(self.request_event(node, &request)),
+            Observation::Request(request) => Some(self.request_event(index, &request)),
             Observation::Response { response, .. } => self.response_event(index, &response),
             Observation::Sent { .. } => self.sent_event(index),
             Observation::Handled { reply, .. } => self.received_event(index, reply),
@@ -87,7 +110,9 @@ impl Narrator<'_> {
             Observation::Hint { target, copy, cause } => {
                 Some(self.hint_event(node, target, copy, cause))
             }
-            Observation::ResponseDropped(_) | Observation::Fetched { .. } => None,
+            Observation::IdempotencyKey { .. }
+            | Observation::ResponseDropped(_)
+            | Observation::Fetched { .. } => None,
             Observation::Fault { label, text } => {
                 simple_event(EventKind::Fault, label, text.to_owned())
             }
@@ -98,6 +123,13 @@ impl Narrator<'_> {
                 simple_event(EventKind::Gap, "not recorded", gap_text(node, reason))
             }
         }
+    }
+}
+
+fn deadline_clause(deadline_ms: u64, now_ms: u64) -> String {
+    match deadline_ms.checked_sub(now_ms) {
+        Some(left_ms) => format!("; it expires in {:.1}s", left_ms as f64 / 1000.0),
+        None => "; its deadline has passed".to_owned(),
     }
 }
 

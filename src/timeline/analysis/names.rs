@@ -4,6 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use a3_types::{Ballot, Version};
 
+use super::links::CausalLinks;
+use super::values::ValueNames;
 use crate::TimelineEvent;
 use crate::observation::{
     Excerpt, Observation, Precondition, Reaction, RecordExcerpt, SubjectId, TimedObservation,
@@ -15,20 +17,28 @@ pub(super) struct ShortNames<'a> {
     versions: Vec<Version>,
     ballots: Vec<Ballot>,
     records: BTreeMap<Version, RecordExcerpt<'a>>,
+    pub(super) values: ValueNames<'a>,
 }
 
 impl<'a> ShortNames<'a> {
-    pub(super) fn from_entries(entries: &[TimedObservation<'a>]) -> Self {
+    pub(super) fn from_entries(entries: &[TimedObservation<'a>], links: &CausalLinks) -> Self {
         let observations = || entries.iter().map(|entry| entry.observation);
-        let records =
-            observations().filter_map(observed_record).map(|record| (record.version, record));
         let versions: BTreeSet<_> = observations().filter_map(observed_version).collect();
         let ballots: BTreeSet<_> = observations().filter_map(observed_ballot).collect();
+
+        let mut records: BTreeMap<Version, RecordExcerpt> = BTreeMap::new();
+        for record in observations().filter_map(observed_record) {
+            // A response does not include the deadline, so keep the one that a disk has reported.
+            let known_deadline = records.get(&record.version).and_then(|known| known.expires_at_ms);
+            let expires_at_ms = record.expires_at_ms.or(known_deadline);
+            records.insert(record.version, RecordExcerpt { expires_at_ms, ..record });
+        }
 
         Self {
             versions: Vec::from_iter(versions),
             ballots: Vec::from_iter(ballots),
-            records: records.collect(),
+            values: ValueNames::new(entries, links, &records),
+            records,
         }
     }
 
@@ -53,9 +63,15 @@ impl<'a> ShortNames<'a> {
     /// Returns a partial event in which only the fields that describe `version` are set.
     pub(super) fn event_for_version(&self, version: Option<Version>) -> TimelineEvent {
         let record = version.and_then(|version| self.records.get(&version));
+        let value = record.and_then(|record| record.value);
+        let expired = version.is_some_and(|version| version.is_expiry());
+
         TimelineEvent {
-            value: record.and_then(|record| record.value).map(format_value),
-            tombstone: record.is_some_and(|record| record.value.is_none()),
+            value: value.map(format_value),
+            short_value: value.map(|value| self.values.name(value, version)),
+            expires_at_ms: record.and_then(|record| record.expires_at_ms),
+            tombstone: expired || record.is_some_and(|record| record.value.is_none()),
+            expired,
             version: version.map(|version| version.to_string()),
             rank: version.map(|version| self.version_rank(version)),
             ..TimelineEvent::default()
@@ -67,9 +83,11 @@ impl<'a> ShortNames<'a> {
 fn observed_record(observation: Observation<'_>) -> Option<RecordExcerpt<'_>> {
     match observation {
         Observation::Row { copy, .. } | Observation::Hint { copy, .. } => copy,
-        Observation::Response { response, .. } if response.value.is_some() => {
-            Some(RecordExcerpt { version: response.version?, value: response.value })
-        }
+        Observation::Response { response, .. } if response.value.is_some() => Some(RecordExcerpt {
+            version: response.version?,
+            value: response.value,
+            expires_at_ms: None,
+        }),
         _ => None,
     }
 }
@@ -113,20 +131,23 @@ pub(super) fn describe_content(record: &RecordExcerpt<'_>) -> String {
     record.value.map_or_else(|| "a tombstone".to_owned(), format_value)
 }
 
-pub(super) fn format_value(Excerpt { start, length }: Excerpt<'_>) -> String {
+pub(super) fn format_value(Excerpt { start, length, .. }: Excerpt<'_>) -> String {
     if length == 0 {
         return "\"\"".to_owned();
     }
     if length == start.len() {
         return printable(start);
     }
+    format!("{}… ({length} bytes)", printable_start(start))
+}
 
-    // The excerpt may end in the middle of a character.
+/// Like [`printable`], but for the start of a value, which may end in the middle of a character.
+pub(super) fn printable_start(start: &[u8]) -> String {
     let end = match str::from_utf8(start) {
         Err(error) if error.error_len().is_none() => error.valid_up_to(),
         _ => start.len(),
     };
-    format!("{}… ({length} bytes)", printable(&start[..end]))
+    printable(&start[..end])
 }
 
 /// Escapes invalid UTF-8, and the characters that could control a terminal or are illegal in XML.

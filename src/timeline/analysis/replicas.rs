@@ -12,6 +12,7 @@ struct SentMessage<'a> {
     to: NodeNum,
     kind: MessageKind,
     subject: Subject<'a>,
+    is_confirmation: bool,
 }
 
 impl<'a> Narrator<'a> {
@@ -19,7 +20,19 @@ impl<'a> Narrator<'a> {
         let Observation::Sent { to, kind, subject } = self.observations[index].observation else {
             return None;
         };
-        Some(SentMessage { from: self.observations[index].node, to, kind, subject })
+        if self.inspections.contains(&index) {
+            return None;
+        }
+
+        let is_confirmation = self.confirmations.contains(&index);
+        let kind = if is_confirmation { MessageKind::Write } else { kind };
+        Some(SentMessage {
+            from: self.observations[index].node,
+            to,
+            kind,
+            subject,
+            is_confirmation,
+        })
     }
 
     /// Returns the message that led to the observation at `index`.
@@ -32,12 +45,13 @@ impl<'a> Narrator<'a> {
         match message.subject.id {
             SubjectId::Read => (String::new(), "a read".into()),
             SubjectId::Write(version) => {
-                let is_conditional = version.rmw > 0 && !version.is_expiry();
                 let (label, purpose) = match message.kind {
                     MessageKind::Handoff => ("", "its hint with "),
                     MessageKind::ReadRepair => ("", "a read repair with "),
                     MessageKind::AntiEntropy => ("", "an anti-entropy repair with "),
-                    _ if is_conditional => ("commit", "the commit of "),
+                    _ if version.is_expiry() => ("", "the expiry as "),
+                    _ if message.is_confirmation => ("", "a confirmation of "),
+                    _ if version.rmw > 0 => ("commit", "the commit of "),
                     _ => ("", ""),
                 };
                 (label.into(), format!("{purpose}{}", self.names.describe_record(version)))
@@ -76,6 +90,7 @@ impl<'a> Narrator<'a> {
         });
         if let Some(proposed) = message.subject.proposed {
             base.value = proposed.value.map(names::format_value);
+            base.short_value = self.short_value(proposed);
         }
 
         let peer = if kind == EventKind::Received { message.from } else { message.to };
@@ -86,6 +101,10 @@ impl<'a> Narrator<'a> {
             message: Some(message.kind),
             ..base
         }
+    }
+
+    fn short_value(&self, record: RecordExcerpt<'_>) -> Option<String> {
+        Some(self.names.values.name(record.value?, Some(record.version)))
     }
 
     pub(super) fn sent_event(&self, index: usize) -> Option<TimelineEvent> {
@@ -212,6 +231,7 @@ impl<'a> Narrator<'a> {
             MessageKind::Handoff => Cause::Hint,
             MessageKind::ReadRepair => Cause::ReadRepair,
             MessageKind::AntiEntropy => Cause::AntiEntropy,
+            _ if version.is_some_and(|version| version.is_expiry()) => Cause::Expiry,
             _ => Cause::Write,
         });
         let mut peer = message.map(|message| message.from).filter(|from| *from != node);
@@ -233,6 +253,7 @@ impl<'a> Narrator<'a> {
             peer: peer.map(|peer| peer.to_string()),
             cause: Some(cause),
             value: copy.and_then(|copy| copy.value).map(names::format_value),
+            short_value: copy.and_then(|copy| self.short_value(copy)),
             ..self.names.event_for_version(version)
         }
     }

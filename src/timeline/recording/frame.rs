@@ -32,6 +32,7 @@ pub(crate) enum Topic {
     Request,
     Row,
     Hint(NodeNum),
+    ReadMessage,
     Other,
 }
 

@@ -3,6 +3,9 @@
 //! Each key has its own log, so a busy key displaces only its own history. If memory runs out, the
 //! long logs are trimmed first, and only then are the least recently used keys evicted. Trimming
 //! keeps each node's last stored record and hints. The timeline shows dropped events as a gap.
+//!
+//! Before a full log is trimmed, its older reads lose their messages, so that a client that polls
+//! does not quickly displace the writes. This leaves no gap in the requests or the disk changes.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
@@ -16,8 +19,10 @@ use super::frame::{self, Topic};
 use crate::observation::{GapReason, Observation, TimedObservation};
 
 pub(crate) const HISTORY_BYTES_MAX: usize = 24 << 20;
-/// The limit for one key's log, which is enough for about 200 plain writes.
-const LOG_BYTES_MAX: usize = 128 << 10;
+/// The limit for one key's log, which is enough for about 800 plain writes or 4,000 reads.
+const LOG_BYTES_MAX: usize = 512 << 10;
+/// How many of the newest entries in a full log keep the messages of their reads.
+const RECENT_ENTRY_COUNT: usize = 500;
 /// Logs up to this size are never trimmed to free memory for other keys.
 const LOG_TRIM_THRESHOLD_BYTES: usize = 8 << 10;
 /// The estimated overhead per key in the hash map, including the map's spare capacity.
@@ -85,7 +90,10 @@ impl KeyLog {
     fn append(&mut self, entry: LogEntry<'_>) {
         // Trim a little early, so that the vector does not double its capacity at the limit.
         if self.bytes.len() > LOG_BYTES_MAX - 1024 {
-            self.trim();
+            self.drop_old_read_messages();
+            if self.bytes.len() > LOG_BYTES_MAX / 8 * 7 {
+                self.trim();
+            }
         }
         self.bytes.reserve(256);
         frame::append(&mut self.bytes, &entry);
@@ -95,6 +103,20 @@ impl KeyLog {
             self.last_request_at = self.last_request_at.max(entry.at);
             self.requests += 1;
         }
+    }
+
+    /// Drops the messages of reads, except among the newest entries.
+    fn drop_old_read_messages(&mut self) {
+        let entries = self.entries();
+        let old_count = entries.len().saturating_sub(RECENT_ENTRY_COUNT);
+
+        let mut bytes = Vec::with_capacity(LOG_BYTES_MAX);
+        for (index, entry) in entries.iter().enumerate() {
+            if index >= old_count || entry.topic != Topic::ReadMessage {
+                frame::append(&mut bytes, entry);
+            }
+        }
+        self.bytes = bytes;
     }
 
     /// Drops the older half of the entries, but keeps each node's last stored record and hints.

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use a3_ports::{CommitObserver, DiskChange, DiskChangeReason};
-use a3_types::{Key, NodeNum, Version};
+use a3_types::{IdempotencyId, Key, NodeNum, Version};
 use parking_lot::Mutex;
 
 use super::frame::{self, FrameHead, Topic};
@@ -24,6 +24,7 @@ const FLUSH_INTERVAL: Duration = Duration::from_millis(50);
 const WRITE_TIMEOUT: Duration = Duration::from_millis(200);
 /// Once the buffer reaches this size, new observations are dropped.
 const BUFFER_BYTES_MAX: usize = 4 << 20;
+const DETAIL_BYTES_MAX: usize = 200;
 
 #[derive(Debug)]
 pub struct Recorder {
@@ -90,7 +91,16 @@ impl Recorder {
         self.record(key, &Observation::Request(request))
     }
 
+    /// Records the idempotency key of a request, so that its retries can be recognized.
+    pub fn record_idempotency_key(&self, key: &Key, request: Moment, id: IdempotencyId) {
+        let hash = (id.key ^ id.request) as u64;
+        self.record(key, &Observation::IdempotencyKey { request, hash });
+    }
+
     pub fn record_response(&self, key: &Key, request: Moment, response: ClientResponse<'_>) {
+        let detail =
+            response.detail.map(|text| &text[..text.floor_char_boundary(DETAIL_BYTES_MAX)]);
+        let response = ClientResponse { detail, ..response };
         self.record(key, &Observation::Response { request, response });
     }
 
@@ -125,6 +135,7 @@ impl SocketSink {
             Observation::Request(_) => Topic::Request,
             Observation::Row { .. } => Topic::Row,
             Observation::Hint { target, .. } => Topic::Hint(*target),
+            _ if observation.is_read_message() => Topic::ReadMessage,
             _ => Topic::Other,
         };
 
