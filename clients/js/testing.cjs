@@ -91,6 +91,8 @@ class Cluster {
   #commands = [];
   /** @type {Store[]} */
   #stores = [];
+  /** @type {Set<string>} */
+  #startupLogs = new Set();
 
   /**
    * Starts an empty cluster on free ports.
@@ -129,10 +131,15 @@ class Cluster {
       variables.push([VARIABLES[variables.length], line]);
       if (variables.length < VARIABLES.length) continue;
 
-      return new Cluster(Object.fromEntries(variables.filter(([, value]) => value)), () => {
-        child.stdin.destroy();
-        return closed;
-      });
+      const cluster = new Cluster(
+        Object.fromEntries(variables.filter(([, value]) => value)),
+        () => {
+          child.stdin.destroy();
+          return closed;
+        },
+      );
+      cluster.#startupLogs = new Set(await cluster.#logLines().catch(() => []));
+      return cluster;
     }
 
     await closed;
@@ -260,7 +267,7 @@ class Cluster {
    * of the most recently used keys in a new temporary directory, and lists their paths.
    */
   async report() {
-    const logs = await this.#a3(["dev", "logs", "--no-follow"]).catch(unavailableSection);
+    const logs = await this.#logsSinceStartup().catch(unavailableSection);
     return [
       "Faults and commands:",
       this.#commands.join("\n") || "  none",
@@ -269,6 +276,15 @@ class Cluster {
       "Timelines of the most recently used keys:",
       await this.#saveTimelines().catch(unavailableSection),
     ].join("\n");
+  }
+
+  async #logLines() {
+    return (await this.#a3(["dev", "logs", "--no-follow"])).split("\n");
+  }
+
+  async #logsSinceStartup() {
+    const lines = (await this.#logLines()).filter((line) => !this.#startupLogs.has(line));
+    return lines.join("\n") || "  none";
   }
 
   async #saveTimelines() {

@@ -136,6 +136,7 @@ class Cluster:
                 raise ClusterError(f"{self._binary} failed to start a cluster:\n{output}")
 
         self.addresses = self.env["A3_HOST"].split(",")
+        self._startup_logs = set(_report_section(self._logs).splitlines())
         self._started_at = time.monotonic()
         self._commands: list[str] = []
         self._stores: list[a3_store.Store] = []
@@ -255,11 +256,18 @@ class Cluster:
                 "Faults and commands:",
                 *(self._commands or ["  none"]),
                 "Last lines of the nodes:",
-                _report_section(self._output, "dev", "logs", "--no-follow"),
+                _report_section(self._logs_since_startup),
                 "Timelines of the most recently used keys:",
                 _report_section(self._save_timelines),
             ]
         )
+
+    def _logs(self) -> str:
+        return self._output("dev", "logs", "--no-follow")
+
+    def _logs_since_startup(self) -> str:
+        lines = [line for line in self._logs().splitlines() if line not in self._startup_logs]
+        return "\n".join(lines) or "  none"
 
     def _save_timelines(self) -> str:
         recent = json.loads(self._timeline("json"))[:_REPORTED_KEYS_MAX]

@@ -98,6 +98,7 @@ def test_pytest(tmp_path: pathlib.Path) -> None:
     report = failure_of(*runner, "--runxfail", "naive.py", "-k", "read_then_write")
     assert "AssertionError: customers have bought the same mug" in report and "a3 dev slow 1 100ms" in report, report
     assert all(report.count(f"{method} /kv/stock 200") >= 3 for method in ("GET", "PUT")), report
+    assert "n1 is a member of" not in report, "the report includes the startup logs"
     assert "stores 2" in picture_in(report, "stock")
 
     pathlib.Path("waits.py").write_text(WAITS_IN_PYTHON)
@@ -116,6 +117,7 @@ def test_javascript(tmp_path: pathlib.Path, runner: str) -> None:
     pathlib.Path("orders.test.mjs").write_text(code.replace("cut(1)", "drop(1)").replace('"orders"', '"orders", 2'))
     report = failure_of(*command)
     assert "a3 dev drop 1" in report and "PATCH /kv/orders" in report.partition("Last lines of the nodes")[2], report
+    assert "n1 is a member of" not in report, "the report includes the startup logs"
     assert "stores 2" in picture_in(report, "orders")
     kill_runner("node", "-e", WAITS_IN_JAVASCRIPT)
 
