@@ -3,13 +3,13 @@
 from a3_store import Store
 
 
-def publish(store: Store, text: str) -> None:
+def publish(store: Store, key: str, text: str) -> None:
     # The lock is a lease: the client renews it, and it expires if the worker goes silent.
-    with store.lock("locks/report", ttl=3) as lock:
+    with store.lock(f"locks/{key}", ttl=3) as lock:
         if lock.held:
-            store.put("report", text)
+            store.put(key, text)
 
 
-def read(store: Store) -> str | None:
-    entry = store.get("report", consistency="linearizable")
+def read(store: Store, key: str) -> str | None:
+    entry = store.get(key, consistency="linearizable")
     return entry.text() if entry else None

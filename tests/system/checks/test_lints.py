@@ -65,7 +65,7 @@ def test_python() -> None:
         "--scripts-are-modules",
         *(file for file in files if not file.startswith(("clients/", "examples/"))),
         cwd=ROOT,
-        env={**os.environ, "MYPYPATH": "tests/system/shared"},
+        env={**os.environ, "MYPYPATH": "tests/system/shared:clients/python"},
     )
     run(*mypy, "--strict", "--python-version", "3.10", "a3_store", "tests", "bench.py", cwd=CLIENTS / "python")
 
