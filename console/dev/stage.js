@@ -49,8 +49,15 @@ export class Stage {
 
   /** @param {(index: number) => void} picked gets the event that is nearest to a click */
   constructor(picked) {
+    const reveal = () => {
+      const { index } = this.#unseen;
+      // Approach the anomaly from the left, so that its cause is in view as well.
+      this.root.scrollLeft = 0;
+      this.root.focus();
+      picked(index);
+    };
     /** Leads to an anomaly that is scrolled out of view. */
-    this.shortcut = button("", () => picked(this.#unseen.index), { class: "unseen", hidden: true });
+    this.shortcut = button("", reveal, { class: "unseen", hidden: true });
     const onclick = ({ target, clientX }) => {
       const x = (clientX - this.root.firstChild.getBoundingClientRect().left) / this.#scale;
       const [nearest] = this.#marks.toSorted((a, b) => Math.abs(a.x - x) - Math.abs(b.x - x));

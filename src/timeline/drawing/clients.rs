@@ -79,7 +79,7 @@ impl Figure<'_> {
         if let Some(node) = &self.events[index].node
             && area.right - x > self.geometry.boxes[&index].width + 60.0
         {
-            let position = (x + Font::STRONG.width(&lines[0].0) + 6.0, top + 0.4);
+            let position = (x + self.geometry.boxes[&index].width + 10.0, top + 0.4);
             self.canvas.text(Layer::Labels, position, &format!("at {node}"), Font::SMALL, paint);
         }
     }

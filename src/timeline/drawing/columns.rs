@@ -209,8 +209,9 @@ fn label_widths(event: &TimelineEvent) -> Vec<(Track<'_>, f32)> {
     let contents = labels::contents_label(event);
     let label_width = Font::TAG.width(&event.label);
     let caption = (!event.label.is_empty()).then_some((Track::Caption, label_width + 12.0));
-    let band_width =
-        Font::STRONG.width(&contents) + Font::SMALL.width(&labels::rank_label(event)) + 26.0;
+    let band_width = labels::split_width(&contents, Font::STRONG)
+        + Font::SMALL.width(&labels::rank_label(event))
+        + 26.0;
     let band = (Track::Band, band_width);
 
     match event.kind {

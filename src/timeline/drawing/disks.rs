@@ -93,19 +93,27 @@ impl Figure<'_> {
         }
 
         let text = labels::contents_label(event);
+        let text_width = labels::split_width(&text, font);
         let rank = labels::rank_label(event);
         let mut x = area.left + 7.0;
         if is_free && let Some(lifetime) = labels::lifetime_label(event) {
-            let left = x + font.width(&text) + Font::SMALL.width(&rank) + 12.0;
+            let left = x + text_width + Font::SMALL.width(&rank) + 12.0;
             if left + Font::SMALL.width(&lifetime) + 4.0 < area.right {
                 self.canvas.label((left, area.y + 0.7), &lifetime, Font::SMALL, paint, background);
             }
         }
 
-        while x + font.width(&text) + Font::SMALL.width(&rank) + 6.0 < area.right {
-            let rank_position = (x + font.width(&text) + 4.0, area.y + 0.7);
+        while x + text_width + Font::SMALL.width(&rank) + 6.0 < area.right {
+            let rank_position = (x + text_width + 4.0, area.y + 0.7);
             self.canvas.label(rank_position, &rank, Font::SMALL, paint, background);
-            self.canvas.label((x, area.y), &text, font, paint, background);
+            if let [first, second] = labels::split_long(&text)[..] {
+                let patch = Area { left: x - 2.0, right: x + text_width + 2.0, ..area };
+                self.canvas.tint(Layer::Labels, patch, background, 0.9);
+                self.canvas.text(Layer::Labels, (x, area.y - 6.5), first, Font::TAG, paint);
+                self.canvas.text(Layer::Labels, (x, area.y + 5.5), second, Font::TAG, paint);
+            } else {
+                self.canvas.label((x, area.y), &text, font, paint, background);
+            }
             if !is_free {
                 break;
             }

@@ -4,11 +4,32 @@ use super::canvas::Font;
 use crate::{EventKind, TimelineEvent};
 
 const VALUE_CHARS_MAX: usize = 24;
+/// A wider value is written on two lines.
+const LINE_WIDTH_MAX: f32 = 140.0;
 const DETAIL_CHARS_MAX: usize = 120;
 pub(super) const EXPIRED: &str = "expired";
 pub(super) const BOX_LINE_HEIGHT: f32 = 14.5;
 /// Explanations in a box are wrapped at this width, unless its title or result is wider.
 const BOX_WRAP_WIDTH: f32 = 96.0;
+
+/// Splits a long label into two lines, preferably after a separator near its middle.
+pub(super) fn split_long(text: &str) -> Vec<&str> {
+    if Font::STRONG.width(text) <= LINE_WIDTH_MAX {
+        return vec![text];
+    }
+
+    let cost = |at: &usize| {
+        let splits_word = !text[..*at].ends_with([' ', ',', ':', '…']);
+        at.abs_diff(text.len() / 2) + if splits_word { text.len() / 4 } else { 0 }
+    };
+    let middle = text.char_indices().map(|(at, _)| at).min_by_key(cost).unwrap_or_default();
+    vec![text[..middle].trim_end(), text[middle..].trim_start()]
+}
+
+/// Returns the width of the widest line of a label.
+pub(super) fn split_width(text: &str, font: Font) -> f32 {
+    split_long(text).into_iter().map(|line| font.width(line)).fold(0.0, f32::max)
+}
 
 /// Shortens text by cutting out the middle, because similar values often differ at the end.
 pub(super) fn shorten(text: &str, chars_max: usize) -> String {
@@ -75,17 +96,19 @@ impl BoxText {
 
         // A conditional write is always linearizable, so its condition takes the place of the level.
         let level = if options.starts_with(" if ") { "" } else { level_label(request, response) };
-        let wrap_width =
-            BOX_WRAP_WIDTH.max(Font::STRONG.width(&title)).max(Font::TAG.width(&result));
+        let wrap_width = BOX_WRAP_WIDTH
+            .max(split_width(&title, Font::STRONG))
+            .max(split_width(&result, Font::TAG));
         let wrap = |text: &str| {
             // A long text widens the box, so that it takes no more than about four lines.
             let width = wrap_width.max(Font::SMALL.width(text) / 3.0);
             Font::SMALL.wrap(text.trim(), width).into_iter().map(|line| (line, Font::SMALL))
         };
 
-        let mut lines = vec![(title, Font::STRONG)];
+        let mut lines = Vec::new();
+        lines.extend(split_long(&title).into_iter().map(|line| (line.to_owned(), Font::STRONG)));
         lines.extend(wrap(&format!("{level}{options}")));
-        lines.push((result, Font::TAG));
+        lines.extend(split_long(&result).into_iter().map(|line| (line.to_owned(), Font::TAG)));
         if let Some(response) = response {
             if let Some(detail) = &response.detail {
                 lines.extend(wrap(&shorten(detail, DETAIL_CHARS_MAX)));

@@ -37,7 +37,7 @@ impl Figure<'_> {
 
         let omissions = self.story.omissions.phrases().join(", ");
         if !omissions.is_empty() {
-            let text = format!("Not shown: {omissions}. The option --all shows everything.");
+            let text = format!("Not shown: {omissions} (see a3 dev timeline --all).");
             y = self.draw_paragraph(y, &text, Paint::MUTED);
         }
 
@@ -68,7 +68,7 @@ impl Figure<'_> {
         let height = self.geometry.bottom - TOP_MARGIN;
         self.canvas.push_markup(Layer::Front, r#"<g class="names">"#);
         let background =
-            Area { left: 0.0, right: LEFT_MARGIN - 6.0, y: TOP_MARGIN + height / 2.0, height };
+            Area { left: 0.0, right: LEFT_MARGIN - 3.0, y: TOP_MARGIN + height / 2.0, height };
         self.canvas.fill(Layer::Front, background, Paint::BACKGROUND);
 
         let clients_y =

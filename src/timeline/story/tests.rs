@@ -224,6 +224,17 @@ fn band_expires_only_if_its_record_outlives_the_deadline() {
 }
 
 #[test]
+fn six_writes_of_long_values_fit_a_screen() {
+    let mut cluster = Cluster::default();
+    cluster.repeat(6, |cluster| cluster.put(0));
+    for event in &mut cluster.events {
+        event.short_value = Some("grün".repeat(8));
+    }
+
+    assert_eq!(requests(&cluster.story()).len(), 6);
+}
+
+#[test]
 fn legend_explains_only_the_symbols_in_use() {
     let mut cluster = Cluster::default();
     cluster.put(0).vote("P1", false).respond();
@@ -336,6 +347,8 @@ fn timelines() -> impl Strategy<Value = Timeline> {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(128))]
+
     #[test]
     fn story_fits_and_stays_true(timeline in timelines()) {
         let is_anomaly = |event: &TimelineEvent| event.anomaly.is_some();

@@ -476,6 +476,33 @@ def test_timeline() -> None:
         browser.check_quiet(dev.url(1))
 
 
+def test_long_timeline() -> None:
+    """A long timeline stays legible, leads to an anomaly that is out of view, and can show all events."""
+    with dev_cluster("--rf", str(NODES)) as dev, browsing(refusing="/dev") as browser:
+        page = opened(browser, dev.url(1), viewport={"width": 1100, "height": 768})
+        stale_read(page)
+        handoff(page)
+        for number in range(30):
+            assert page.request.put(f"{dev.url(1)}/kv/color", data=f"shade {number}").ok
+        drawn(page, "responds 200: shade 29").wait_for(state="attached")
+
+        sizes = page.locator(".stage:visible text").evaluate_all(
+            "labels => labels.map(label => parseFloat(getComputedStyle(label).fontSize) * label.getScreenCTM().a)"
+        )
+        check(min(sizes) >= 10, f"the smallest text is {min(sizes):.1f} px high")
+
+        footnote = page.locator(".stage:visible text", has_text="was acknowledged before")
+        footnote.wait_for(state="hidden")
+        screenshot(page, "learn-long-live.png")
+        press(page, "Show stale read")
+        footnote.wait_for()
+        legible(page, "long")
+
+        press(page, "All events")
+        wait_until("every write is drawn", lambda: drawn(page, "sends PUT shade").count() == 30, DEADLINE)
+        browser.check_quiet(dev.url(1))
+
+
 def test_seven_nodes() -> None:
     """The views stay legible, and their results fit into the window of a laptop."""
     with dev_cluster("--rf", "5", nodes=7) as dev, browsing(refusing="/dev") as browser:
