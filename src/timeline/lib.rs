@@ -2,13 +2,13 @@
 //!
 //! ```text
 //!   each node                a3 dev
-//!   Recorder --- socket ---> Collector ---> analysis ---> Timeline ---> Story ---> drawing ---> SVG
+//!   Recorder --- socket ---> Collector ---> analysis ---> Timeline ---> Story ---> SVG
 //! ```
 //!
 //! [`recording`] captures raw observations as cheaply as possible, because nobody will look at most
 //! keys. On demand, `analysis` links the observations of one key, describes each in a sentence and
-//! marks anomalies. A [`Story`] selects the events that a reader needs, and [`draw`] turns them into
-//! a diagram. Both need nothing but the [`Timeline`].
+//! marks anomalies. A [`Story`] selects the events that a reader needs, and [`draw`] turns them
+//! into a diagram. Both need nothing but the [`Timeline`].
 
 mod analysis;
 mod drawing;

@@ -75,12 +75,13 @@ impl Figure<'_> {
             self.canvas.text(Layer::Labels, (x, y), text, *font, paint);
         }
 
-        // The arrows of a long operation tend to pass behind other boxes, so it names its node.
-        if let Some(node) = &self.events[index].node
-            && area.right - x > self.geometry.boxes[&index].width + 60.0
+        // Arrows are hard to follow where they pass behind other boxes, so also name the node.
+        let place = format!("at {}", self.events[index].node.as_deref().unwrap_or_default());
+        let left = x + Font::STRONG.width(&lines[0].0) + 6.0;
+        if self.geometry.has_concurrent_requests
+            && left + Font::SMALL.width(&place) + 4.0 < area.right
         {
-            let position = (x + self.geometry.boxes[&index].width + 10.0, top + 0.4);
-            self.canvas.text(Layer::Labels, position, &format!("at {node}"), Font::SMALL, paint);
+            self.canvas.text(Layer::Labels, (left, top + 0.4), &place, Font::SMALL, paint);
         }
     }
 

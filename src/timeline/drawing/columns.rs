@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use super::canvas::Font;
 use super::labels;
 use super::layout::{Geometry, LEFT_MARGIN};
-use crate::{Cause, EventKind, Story, TimelineEvent};
+use crate::{Cause, EventKind, MessageKind, Story, TimelineEvent};
 
 const WIDTH_MIN: f32 = 680.0;
 
@@ -27,6 +27,7 @@ pub(super) fn place<'a>(story: &'a Story, geometry: &mut Geometry<'a>) {
         story,
         events: &story.timeline.events,
         geometry,
+        has_votes: story.timeline.events.iter().any(TimelineEvent::is_vote),
         x: LEFT_MARGIN,
         free_from: BTreeMap::new(),
         repetitions_right: 0.0,
@@ -51,6 +52,7 @@ struct Cursor<'a, 'g> {
     story: &'a Story,
     events: &'a [TimelineEvent],
     geometry: &'g mut Geometry<'a>,
+    has_votes: bool,
     x: f32,
     /// Where the last label on each track of each node ends.
     free_from: BTreeMap<(Option<&'a str>, Track<'a>), f32>,
@@ -73,7 +75,11 @@ impl<'a> Cursor<'a, '_> {
         }
         let is_repeated = event.kind == EventKind::Sent
             && self.last_sent.insert(node, &event.label) == Some(&event.label);
-        let widths = if is_repeated { Vec::new() } else { label_widths(event) };
+        // A commit needs its label only to set it apart from the other phases of Paxos.
+        let is_lone_commit = event.kind == EventKind::Sent
+            && event.message == Some(MessageKind::Write)
+            && !self.has_votes;
+        let widths = if is_repeated || is_lone_commit { Vec::new() } else { label_widths(event) };
 
         self.x += step_width(&self.events[..index], event);
         self.move_past_cause(event);

@@ -94,7 +94,7 @@ impl BoxText {
             None => "no response".to_owned(),
         };
 
-        // A conditional write is always linearizable, so its condition takes the place of the level.
+        // A conditional write is always linearizable, so its condition replaces the level.
         let level = if options.starts_with(" if ") { "" } else { level_label(request, response) };
         let wrap_width = BOX_WRAP_WIDTH
             .max(split_width(&title, Font::STRONG))
@@ -147,9 +147,8 @@ fn split_request_label(request: &TimelineEvent) -> (String, &str) {
 
 /// Shortens an event's value where it occurs in `text`.
 fn shorten_value(text: &str, event: &TimelineEvent) -> String {
-    let (Some(value), Some(short)) = (&event.value, short_value(event)) else {
-        return text.to_owned();
-    };
+    let Some(value) = &event.value else { return text.to_owned() };
+    let short = short_value(event).unwrap_or_default();
 
     // Match whole words only, because the value `1` also occurs in the status 201.
     let padded = format!(" {text} ").replacen(&format!(" {value} "), &format!(" {short} "), 1);

@@ -43,6 +43,7 @@ pub(super) struct Geometry<'a> {
     pub(super) band_y: BTreeMap<&'a str, f32>,
     /// The vertical center of each hint stripe, keyed by the hint's holder and target.
     pub(super) hint_y: BTreeMap<(&'a str, &'a str), f32>,
+    pub(super) has_concurrent_requests: bool,
     pub(super) nodes_top: f32,
     pub(super) bottom: f32,
     pub(super) right: f32,
@@ -108,14 +109,22 @@ impl<'a> Geometry<'a> {
         }
     }
 
-    /// Puts each request or fault into the first free lane, and returns the bottom of the lanes.
+    /// Puts each request or fault into a free lane, and returns the bottom of the lanes.
     fn place_lanes(&mut self, events: &[TimelineEvent], kind: EventKind, mut y: f32) -> f32 {
         let margin = if kind == EventKind::Fault { 0.0 } else { 18.0 };
 
         let mut lanes: Vec<DiagramLane> = Vec::new();
         for (index, event) in events.iter().enumerate().filter(|(_, event)| event.kind == kind) {
             let right = self.end_x(index, event);
-            match lanes.iter_mut().find(|lane| lane.right + margin <= self.event_x[index]) {
+
+            // A client that keeps sending the same request should stay in its lane.
+            let ends_differently = |lane: &&mut DiagramLane| {
+                let last = lane.events.last().map(|last| &events[*last]);
+                last.is_none_or(|last| last.node != event.node || last.label != event.label)
+            };
+            let free_lanes =
+                lanes.iter_mut().filter(|lane| lane.right + margin <= self.event_x[index]);
+            match free_lanes.min_by_key(ends_differently) {
                 Some(lane) => {
                     lane.right = right;
                     lane.events.push(index);
@@ -124,6 +133,7 @@ impl<'a> Geometry<'a> {
             }
         }
 
+        self.has_concurrent_requests |= kind == EventKind::Request && lanes.len() > 1;
         for lane in lanes {
             if lane
                 .events

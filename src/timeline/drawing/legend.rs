@@ -4,6 +4,7 @@ use super::Figure;
 use super::canvas::{Area, Font, Layer, Paint, Point};
 use super::layout::LEFT_MARGIN;
 use super::messages::{MESSAGE_STROKE, REPAIR_STROKE, REPLY_STROKE};
+use crate::EventKind;
 
 const SAMPLE_WIDTH: f32 = 22.0;
 const ROW_HEIGHT: f32 = 21.0;
@@ -66,7 +67,9 @@ impl Figure<'_> {
         match symbol {
             Symbol::Band => {
                 let area = Area { left: x, right: end.0, y, height: 12.0 };
-                self.canvas.fill(Layer::Bands, area, self.palette.sample());
+                let record = self.events.iter().find(|event| event.kind == EventKind::Stored);
+                let paint = record.map_or(Paint::FAINT, |record| self.palette.paint(record));
+                self.canvas.fill(Layer::Bands, area, paint);
             }
             Symbol::Message => self.canvas.arrow((x, y), end, MESSAGE_STROKE),
             Symbol::Reply => self.canvas.arrow((x, y), end, REPLY_STROKE),

@@ -48,11 +48,6 @@ impl<'a> Palette<'a> {
         Self(paints)
     }
 
-    /// Returns one of the colors in use.
-    pub(super) fn sample(&self) -> Paint {
-        self.0.values().next().copied().unwrap_or(NEUTRAL_PAINT)
-    }
-
     pub(super) fn paint(&self, event: &TimelineEvent) -> Paint {
         color_key(event).and_then(|value| self.0.get(value)).copied().unwrap_or(NEUTRAL_PAINT)
     }

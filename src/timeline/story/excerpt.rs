@@ -30,8 +30,9 @@ pub(super) fn select(outline: &Outline<'_>, fits: &dyn Fn(&[bool]) -> bool) -> V
         excerpt.add_with_cause(example);
     }
 
+    let operation_ends = outline.operations.iter().map(|operation| operation.end());
     let turning_points = [
-        events.iter().rposition(operations::is_failure),
+        operation_ends.filter(|end| operations::is_failure(&events[*end])).max(),
         latest_expired_record(events),
         events.iter().rposition(|event| event.kind == EventKind::Fault),
     ];
@@ -74,7 +75,7 @@ impl Excerpt<'_> {
         for (event, owner) in self.events.iter().zip(&self.outline.owners) {
             active_faults += i32::from(event.kind == EventKind::Fault);
             active_faults -= i32::from(event.kind == EventKind::Healed);
-            let (Some(operation), Some(_)) = (*owner, &event.note) else { continue };
+            let Some(operation) = event.note.as_ref().and(*owner) else { continue };
 
             let kind = (event.alert().is_none(), event.alert());
             let has_fault = active_faults > 0;
@@ -103,8 +104,10 @@ impl Excerpt<'_> {
 
     /// Adds an event and the following write, which often is a retry or the takeover of a lease.
     fn add_with_next_write(&mut self, index: usize) {
+        let event = &self.events[index];
+        let replaced_rank = if event.kind == EventKind::Stored { event.rank } else { None };
         let next_write = self.outline.operations.iter().find(|operation| {
-            operation.request > index && operation.written_rank(self.events).is_some()
+            operation.end() > index && operation.written_rank(self.events) > replaced_rank
         });
 
         if (self.is_selected[index] || self.add_event(index))

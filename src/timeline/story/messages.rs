@@ -8,9 +8,9 @@ use crate::{EventKind, MessageKind, TimelineEvent};
 /// When space is short, events are left out in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Importance {
-    /// Part of an operation that was folded into an earlier one.
+    /// Part of an operation that only repeats an earlier one.
     Repeated,
-    /// An uncontested Paxos round, or a write that changed nothing.
+    /// An uncontested Paxos round, the read behind a poll, or a write that changed nothing.
     Routine,
     Acknowledgment,
     Read,
@@ -26,6 +26,7 @@ pub(super) enum Importance {
 #[derive(Clone, Copy, Default)]
 pub(super) struct Purpose {
     pub(super) is_repeated: bool,
+    pub(super) starts_repetition: bool,
     pub(super) is_remarked: bool,
     /// Whether an acceptor rejected a ballot while the operation was under way.
     pub(super) is_contested: bool,
@@ -68,7 +69,7 @@ pub(super) fn importance(event: &TimelineEvent, fate: Fate, purpose: Purpose) ->
         }
         _ if fate.went_wrong => Importance::Trouble,
         Some(Read) if purpose.is_remarked => Importance::Trouble,
-        Some(Read) => Importance::Read,
+        Some(Read) if !purpose.starts_repetition => Importance::Read,
         Some(Forward | Verdict) if purpose.has_written => Importance::Write,
         _ if fate.changed_disk => Importance::Write,
         _ => Importance::Routine,
@@ -84,9 +85,9 @@ pub(super) fn importance(event: &TimelineEvent, fate: Fate, purpose: Purpose) ->
 
 /// Returns the index of the request that each event most likely serves.
 ///
-/// Messages carry no trace ID. An event that spreads a version belongs to the write of that version,
-/// and any other message to the latest request at its node that could have caused it. A wrong guess
-/// only affects whether a message is drawn.
+/// Messages carry no trace ID. An event that spreads a version belongs to the write of that
+/// version, and any other message to the latest request at its node that could have caused it. A
+/// wrong guess only affects whether a message is drawn.
 pub(super) fn owners(events: &[TimelineEvent], operations: &[Operation]) -> Vec<Option<usize>> {
     // In reverse, so that a write takes precedence over its retries.
     let writers: BTreeMap<_, _> = operations

@@ -7,8 +7,8 @@
 //! 2. Messages between nodes are left out, starting with the most routine ones (`messages`).
 //! 3. Whole stretches of time are skipped, sparing the anomalies and their causes (`excerpt`).
 //!
-//! However short it gets, a story stays true (`assembly`). Its events keep their order, each of them
-//! sees the same disks and faults as in the timeline, and whatever is missing is counted.
+//! However short it gets, a story stays true (`assembly`). Its events keep their order, each of
+//! them sees the same disks and faults as in the timeline, and whatever is missing is counted.
 
 mod assembly;
 mod excerpt;
@@ -62,8 +62,8 @@ impl Story {
     /// Returns the most detailed story that fits, according to `measure`.
     pub(crate) fn select(timeline: &Timeline, measure: impl Fn(&Self) -> Fit) -> Self {
         let unfolded = Outline::unfolded(timeline);
-        let folded = Outline::new(timeline, 3);
-        let tightly_folded = Outline::new(timeline, 2);
+        let folded = Outline::folded(timeline, 3);
+        let tightly_folded = Outline::tightly_folded(timeline);
         let fit = |outline: &Outline<'_>, is_selected: &[bool]| {
             if is_selected.iter().filter(|is_selected| **is_selected).count() > MEASURED_EVENTS_MAX
             {
@@ -74,7 +74,6 @@ impl Story {
 
         let attempts = [
             (&unfolded, Importance::Routine, Fit::Column),
-            (&folded, Importance::Routine, Fit::Column),
             (&folded, Importance::Acknowledgment, Fit::Column),
             (&folded, Importance::Read, Fit::Column),
             (&folded, Importance::Write, Fit::Column),
@@ -115,7 +114,7 @@ impl Story {
 
     /// Returns a story that leaves out nothing but long repetitions.
     pub fn without_repetitions(timeline: &Timeline) -> Self {
-        let outline = Outline::new(timeline, TEXT_REPETITIONS_MIN);
+        let outline = Outline::folded(timeline, TEXT_REPETITIONS_MIN);
         outline.assemble(&outline.select(Importance::Routine))
     }
 

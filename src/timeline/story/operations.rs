@@ -58,6 +58,34 @@ pub(super) fn pair(events: &[TimelineEvent]) -> Vec<Operation> {
     responses.into_iter().map(operation).collect()
 }
 
+/// Removes the retries that impatient clients sent while an earlier attempt was still under way,
+/// except for one that was the first to report the write's success.
+pub(super) fn without_hedges(events: &[TimelineEvent], operations: &[Operation]) -> Vec<Operation> {
+    let mut first_success = BTreeMap::new();
+    for operation in operations.iter().filter(|operation| !events[operation.end()].failed) {
+        if let Some(rank) = operation.written_rank(events) {
+            first_success.entry(rank).or_insert(operation.request);
+        }
+    }
+
+    let mut remaining = Vec::new();
+    let mut busy_until = BTreeMap::new();
+    for &operation in operations {
+        let request = &events[operation.request];
+        let busy_until = busy_until.entry(&request.label).or_insert(0);
+        let is_hedge = request.retry && operation.request < *busy_until;
+        *busy_until = operation.end().max(*busy_until);
+
+        let success = operation.written_rank(events).and_then(|rank| first_success.get(&rank));
+        let is_news =
+            success == Some(&operation.request) || operation.remarked_event(events).is_some();
+        if !is_hedge || is_news {
+            remaining.push(operation);
+        }
+    }
+    remaining
+}
+
 /// Finds the versions that repeat the previous value, as the renewal of a lease does. Maps the rank
 /// of each to the rank that introduced the value.
 pub(super) fn renewals(events: &[TimelineEvent]) -> BTreeMap<usize, usize> {

@@ -17,13 +17,24 @@ pub(super) struct Outline<'a> {
 
 impl<'a> Outline<'a> {
     pub(super) fn unfolded(timeline: &'a Timeline) -> Self {
-        Self::new(timeline, usize::MAX)
+        Self::new(timeline, operations::pair(&timeline.events))
     }
 
-    pub(super) fn new(timeline: &'a Timeline, repetitions_min: usize) -> Self {
+    pub(super) fn folded(timeline: &'a Timeline, repetitions_min: usize) -> Self {
+        let events = &timeline.events;
+        Self::new(timeline, operations::fold(events, &operations::pair(events), repetitions_min))
+    }
+
+    /// Folds even pairs of identical operations, and leaves out hedged requests.
+    pub(super) fn tightly_folded(timeline: &'a Timeline) -> Self {
+        let events = &timeline.events;
+        let operations = operations::without_hedges(events, &operations::pair(events));
+        Self::new(timeline, operations::fold(events, &operations, 2))
+    }
+
+    fn new(timeline: &'a Timeline, operations: Vec<Operation>) -> Self {
         let events = &timeline.events;
         let unfolded = operations::pair(events);
-        let operations = operations::fold(events, &unfolded, repetitions_min);
         let operation_at: BTreeMap<_, _> = operations
             .iter()
             .flat_map(|operation| [(operation.request, *operation), (operation.end(), *operation)])
@@ -71,6 +82,7 @@ fn purposes(
         let duration = operation.request..operation.response.unwrap_or(events.len());
         Purpose {
             is_repeated: !remaining.contains_key(&operation.request),
+            starts_repetition: remaining.get(&operation.request).is_some_and(|run| run.count > 1),
             is_remarked: operation.remarked_event(events).is_some(),
             is_contested: rejections.range(duration).next().is_some(),
             has_written: operation.written_rank(events).is_some(),

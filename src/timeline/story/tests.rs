@@ -174,6 +174,24 @@ fn repetition_ends_when_the_outcome_changes() {
 }
 
 #[test]
+fn retries_are_left_out_only_if_they_overlap_an_earlier_attempt() {
+    let mut cluster = Cluster::default();
+    cluster.put(0);
+    for attempt in 0..20 {
+        if attempt == 19 {
+            cluster.respond();
+        }
+        let replay = record(EventKind::Response, 1, 1);
+        let response = TimelineEvent { status: Some(200), label: attempt.to_string(), ..replay };
+        cluster.begin(1, "PUT value1".into(), response);
+        cluster.events.last_mut().unwrap().retry = true;
+    }
+    cluster.respond();
+
+    assert_eq!(requests(&cluster.story()), [("PUT value1", 1); 2]);
+}
+
+#[test]
 fn contested_round_outlasts_uncontested_ones() {
     let mut cluster = Cluster::default();
     cluster.repeat(5, |cluster| cluster.put(0).vote("P1", false).vote("P2", false));
