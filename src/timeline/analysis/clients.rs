@@ -90,10 +90,10 @@ impl Narrator<'_> {
         };
 
         if let Some(version) = response.version
+            && retry
             && self.retries.replays.contains(&index)
         {
-            let prefix = if retry { "retry, " } else { "" };
-            result = format!("{prefix}already applied as v{}", self.names.version_rank(version));
+            result = format!("retry, already applied as v{}", self.names.version_rank(version));
             detail = Some(result.clone());
         } else if let Some(version) = self.expiries.expired_version(&request, response) {
             let expiry = format!("v{} has expired", self.names.version_rank(version));

@@ -172,6 +172,17 @@ fn retry_is_already_applied_only_if_another_attempt_wrote_its_version() {
 }
 
 #[test]
+fn first_attempt_is_not_a_retry_even_if_it_is_answered_last() {
+    let mut script = Script::default();
+    let first = script.begin_order(1);
+    let second = script.begin_order(1);
+    script.end(second, response(200, version(1)));
+    script.end(first, response(200, version(1)));
+
+    assert_eq!(script.details(), ["retry", ""]);
+}
+
+#[test]
 fn retry_is_recognized_when_its_first_attempt_precedes_the_timeline() {
     let mut script = Script::default();
     script.store(record(2, "sold"));
