@@ -150,7 +150,7 @@ impl Figure<'_> {
     /// Cuts through the bands wherever the story skips changes.
     pub(super) fn draw_breaks(&mut self) {
         for &x in &self.geometry.break_x {
-            self.canvas.tear(x, self.geometry.nodes_top + 6.0, self.geometry.bottom - 6.0);
+            self.canvas.tear(x, self.geometry.nodes_top + 6.0, self.geometry.nodes_bottom - 4.0);
             self.symbols.insert(Symbol::Break);
         }
     }

@@ -45,6 +45,7 @@ pub(super) struct Geometry<'a> {
     pub(super) hint_y: BTreeMap<(&'a str, &'a str), f32>,
     pub(super) has_concurrent_requests: bool,
     pub(super) nodes_top: f32,
+    pub(super) nodes_bottom: f32,
     pub(super) bottom: f32,
     pub(super) right: f32,
 }
@@ -66,8 +67,8 @@ impl<'a> Geometry<'a> {
         columns::place(story, &mut geometry);
         let clients_bottom = geometry.place_lanes(events, EventKind::Request, TOP_MARGIN);
         geometry.nodes_top = clients_bottom.max(TOP_MARGIN + 44.0) + 8.0;
-        let nodes_bottom = geometry.place_bands(timeline);
-        geometry.bottom = geometry.place_lanes(events, EventKind::Fault, nodes_bottom);
+        geometry.nodes_bottom = geometry.place_bands(timeline);
+        geometry.bottom = geometry.place_lanes(events, EventKind::Fault, geometry.nodes_bottom);
         geometry
     }
 

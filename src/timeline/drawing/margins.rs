@@ -30,8 +30,11 @@ impl Figure<'_> {
         self.canvas.text(Layer::Labels, (12.0, 22.0), title, Font::TITLE, Paint::FOREGROUND);
 
         let mut y = self.draw_footnotes(self.geometry.bottom + 16.0);
-        let mut gaps = self.events.iter().filter(|event| event.kind == EventKind::Gap);
-        if let Some(gap) = gaps.next_back() {
+        // A node's gap needs no explanation if the story skips it.
+        let last_gap = self.events.iter().zip(&self.story.sources).rfind(|(event, source)| {
+            event.kind == EventKind::Gap && (event.node.is_none() || !source.is_carried)
+        });
+        if let Some((gap, _)) = last_gap {
             y = self.draw_paragraph(y, &format!("Gap: {}.", gap.text), Paint::MUTED);
         }
 

@@ -31,10 +31,13 @@ pub(super) fn select(outline: &Outline<'_>, fits: &dyn Fn(&[bool]) -> bool) -> V
     }
 
     let operation_ends = outline.operations.iter().map(|operation| operation.end());
+    let latest_fault = events.iter().rposition(|event| event.kind == EventKind::Fault);
+    let has_anomaly = events.iter().any(|event| event.anomaly.is_some());
     let turning_points = [
         operation_ends.filter(|end| operations::is_failure(&events[*end])).max(),
         latest_expired_record(events),
-        events.iter().rposition(|event| event.kind == EventKind::Fault),
+        // An anomaly already appears with the faults that matter.
+        if has_anomaly { None } else { latest_fault },
     ];
     for index in turning_points.into_iter().flatten() {
         excerpt.add_with_next_write(index);
@@ -67,8 +70,8 @@ struct Excerpt<'a> {
 }
 
 impl Excerpt<'_> {
-    /// Returns the latest operation with each kind of remark, starting with the anomalies. One that
-    /// happened during a fault is preferred, because the fault helps to explain it.
+    /// Returns the latest operation with each kind of remark. One that happened during a fault is
+    /// preferred, because the fault helps to explain it.
     fn example_of_each_remark(&self) -> Vec<Operation> {
         let mut examples = BTreeMap::new();
         let mut active_faults = 0;
@@ -77,11 +80,16 @@ impl Excerpt<'_> {
             active_faults -= i32::from(event.kind == EventKind::Healed);
             let Some(operation) = event.note.as_ref().and(*owner) else { continue };
 
-            let kind = (event.alert().is_none(), event.alert());
+            let kind = event.alert();
             let has_fault = active_faults > 0;
             if examples.get(&kind).is_none_or(|(had_fault, _)| has_fault || !had_fault) {
                 examples.insert(kind, (has_fault, operation));
             }
+        }
+
+        // Beside a proven anomaly, a mere guess would only distract.
+        if examples.len() > 1 {
+            examples.remove(&None);
         }
         examples.into_values().map(|(_, operation)| operation).collect()
     }

@@ -153,6 +153,5 @@ def test_chaos(options: argparse.Namespace) -> None:
 
         text = check_picture(dev, "price", r"Not shown: .*\d+ requests")
         if any("anomaly" in event for event in dev.events("price")):
-            contradicted = re.search(r"(?:STALE READ:|was written after) (\d+) ", text)
-            assert contradicted, text
-            assert f"PUT {contradicted[1]}" in text
+            contradicted = re.findall(r"(?:STALE READ:|was written after) (\d+) ", text)
+            assert any(f"PUT {value}" in text for value in contradicted), text
