@@ -15,6 +15,8 @@ pub(super) const ROW_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Maximum number of keys that an import remembers in order to detect duplicates. Their hashes take
 /// about 20 MiB.
 const SEEN_KEYS_MAX: usize = 1_000_000;
+const OBJECT_KEY_ADVICE: &str = ". Choose another column, or replace the object with one of its \
+    fields. For a MongoDB export: jq -c '._id |= .[\"$oid\"]' FILE";
 
 pub(super) const KEY_COLUMNS: ParameterKind<KeyColumns> = ParameterKind::new(
     "a column name, or several separated by commas",
@@ -51,11 +53,8 @@ impl KeyColumns {
 
         let mut key_parts = Vec::new();
         for name in self.0.iter() {
-            let part = find_field(&fields, name).and_then(key_part).ok_or_else(|| {
-                LineError::invalid(format!(
-                    "{name}: missing or empty; a key column must contain text or a number"
-                ))
-            })?;
+            let json = find_field(&fields, name).unwrap_or_default();
+            let part = key_part(json).ok_or_else(|| unusable_key_error(name, json))?;
             key_parts.push(part);
         }
 
@@ -82,6 +81,19 @@ fn key_part(json: &str) -> Option<String> {
         return Some(json.to_owned());
     }
     serde_json::from_str(json).ok().filter(|text: &String| !text.is_empty())
+}
+
+/// Explains why the raw `json` of a field cannot be part of a key.
+fn unusable_key_error(name: &str, json: &str) -> LineError {
+    let (problem, advice) = match json.bytes().next() {
+        Some(b'{') => ("is an object", OBJECT_KEY_ADVICE),
+        Some(b'[') => ("is an array", ""),
+        Some(b't' | b'f') => ("is a Boolean", ""),
+        _ => ("missing or empty", ""),
+    };
+    LineError::invalid(format!(
+        "{name}: {problem}; a key column must contain text or a number{advice}"
+    ))
 }
 
 /// Normalizes a column name. For example, `Content Type` becomes `content_type`.
@@ -126,9 +138,15 @@ mod tests {
             ("\u{e9}/1.50".into(), row.into())
         );
 
-        for day in ["null", "\"\"", "true", "[1]"] {
+        for (day, problem) in [
+            ("null", "missing or empty"),
+            ("\"\"", "missing or empty"),
+            ("true", "is a Boolean"),
+            ("[1]", "is an array"),
+            (r#"{"$oid":"ab12"}"#, "is an object"),
+        ] {
             let error = columns.to_record(format!(r#"{{"user id":1,"day":{day}}}"#).as_bytes());
-            assert!(error.unwrap_err().detail.starts_with("day: missing or empty"), "{day}");
+            assert!(error.unwrap_err().detail.starts_with(&format!("day: {problem}")), "{day}");
         }
         assert!(columns.to_record(b"[1]").is_err());
         assert!(KEY_COLUMNS.read(b"a,").is_err());

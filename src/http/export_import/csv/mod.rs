@@ -10,6 +10,7 @@
 
 mod layout;
 mod quotes;
+mod width;
 
 #[cfg(test)]
 mod tests;
@@ -24,7 +25,8 @@ use layout::TWO_ROW_HEADER_ADVICE;
 
 use super::line::{LineError, LineFields, NumberedLine};
 use super::ndjson::line_too_long_error;
-use quotes::{QuoteState, SpaceFilter};
+use quotes::{BackslashEscapes, QuoteState, SpaceFilter};
+use width::{MeasuredRow, WidthCheck};
 
 /// The maximum number of cells per row. It is generous because spreadsheets add empty columns.
 const CELLS_MAX: usize = 1024;
@@ -49,6 +51,7 @@ pub(super) struct CsvRows {
     quote_state: QuoteState,
     /// Strips the spaces that follow separators. `None` if the file has no such spaces.
     space_filter: Option<SpaceFilter>,
+    width_check: WidthCheck,
     is_finished: bool,
 }
 
@@ -61,6 +64,7 @@ struct CsvRow {
     too_many_cells: bool,
     /// Whether the body ended inside a quoted cell.
     has_unclosed_quote: bool,
+    backslash_escapes: BackslashEscapes,
 }
 
 impl CsvRows {
@@ -90,6 +94,7 @@ impl CsvRows {
             space_filter: layout
                 .has_space_after_separator
                 .then(|| SpaceFilter::new(layout.separator, line_bytes_max)),
+            width_check: WidthCheck::new(layout.columns.len()),
             layout,
             is_finished: false,
         };
@@ -119,11 +124,27 @@ impl CsvRows {
         }
 
         loop {
-            let (number, row) = self.read_row(at_eof)?;
+            if let Some(line) = self.width_check.pop() {
+                return Some(line);
+            }
+
+            let Some((number, row)) = self.read_row(at_eof) else { break };
             if let Some(fields) = self.parse_row(row).transpose() {
-                return Some((number, fields));
+                self.width_check.push(self.measure(row, (number, fields)));
             }
         }
+
+        if at_eof {
+            self.width_check.finish_sample();
+        }
+        self.width_check.pop()
+    }
+
+    fn measure(&self, row: CsvRow, line: NumberedLine) -> MeasuredRow {
+        // The cells of a rejected row may no longer be in the buffer.
+        let has_space_after_separator = line.1.is_ok()
+            && (1..row.cell_count).any(|index| self.cell(row, index).starts_with(b" "));
+        MeasuredRow { line, cells: row.cell_count, bytes: row.bytes, has_space_after_separator }
     }
 
     /// Reads the next row into `cell_bytes` and `cell_ends`, and returns the line on which it
@@ -177,6 +198,11 @@ impl CsvRows {
         self.line_breaks += count_line_breaks(self.last_byte, bytes);
         self.last_byte = bytes.last().copied().or(self.last_byte);
         for &byte in bytes {
+            self.current_row.backslash_escapes.inspect(
+                self.quote_state,
+                byte,
+                self.layout.separator,
+            );
             self.quote_state = self.quote_state.next(byte, self.layout.separator);
         }
 
@@ -202,6 +228,12 @@ impl CsvRows {
 
     /// Converts a row to its fields. Returns `None` for a blank row.
     fn parse_row(&self, row: CsvRow) -> Result<Option<LineFields>, LineError> {
+        if row.backslash_escapes.is_detected {
+            return Err(LineError::invalid(
+                "this row escapes a quote as \\\", but CSV requires \"\"; export the file again \
+                 with doubled quotes (in Cassandra: COPY ... WITH ESCAPE = '\"')",
+            ));
+        }
         if row.has_unclosed_quote {
             return Err(LineError::invalid(
                 "this row has an unclosed quote; the file may be truncated",

@@ -1,5 +1,5 @@
-//! Tracks whether the CSV parser is inside quotes, which `csv_core` does not expose, and strips the
-//! padding before cells.
+//! Tracks whether the CSV parser is inside quotes, which `csv_core` does not expose. That state is
+//! needed to detect quotes escaped with a backslash, and to strip the padding before cells.
 
 use bytes::Bytes;
 
@@ -27,6 +27,43 @@ impl QuoteState {
             (_, byte) if byte == separator => QuoteState::CellStart,
             _ => QuoteState::Unquoted,
         }
+    }
+}
+
+/// Detects a row that escapes its quotes as `\"` instead of `""`, which `csv_core` would garble.
+///
+/// That sequence also occurs in valid CSV, as in `"C:\"`. It therefore counts only in a cell whose
+/// quoting is otherwise invalid.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct BackslashEscapes {
+    follows_backslash: bool,
+    is_quoted_cell: bool,
+    cell_has_plain_quote: bool,
+    cell_has_escaped_quote: bool,
+    pub(super) is_detected: bool,
+}
+
+impl BackslashEscapes {
+    /// Inspects the next byte of the row. `state` is the quoting state before that byte.
+    pub(super) fn inspect(&mut self, state: QuoteState, byte: u8, separator: u8) {
+        if state == QuoteState::CellStart {
+            *self = Self { is_detected: self.is_detected, ..Self::default() };
+            self.is_quoted_cell = byte == b'"';
+        }
+
+        if byte == b'"' && self.follows_backslash {
+            self.cell_has_escaped_quote = true;
+            // Unquoted JSON has a plain quote first, and tab-separated cells are often raw text.
+            self.is_detected |= !self.cell_has_plain_quote && separator != b'\t';
+        } else if byte == b'"' {
+            self.cell_has_plain_quote = true;
+        }
+
+        let is_text_after_closing_quote = self.is_quoted_cell
+            && state.next(byte, separator) == QuoteState::Unquoted
+            && !byte.is_ascii_whitespace();
+        self.is_detected |= is_text_after_closing_quote && self.cell_has_escaped_quote;
+        self.follows_backslash = byte == b'\\';
     }
 }
 

@@ -183,3 +183,41 @@ fn deleted_row_has_no_value() {
     assert!(!kept.deleted);
     assert!(kept.value.is_none());
 }
+
+/// Returns the line numbers of the rejected rows, which must not depend on the chunk size.
+fn rejected_lines(body: &str) -> Vec<u64> {
+    let rows = parse_rows(body.as_bytes(), 1, 1000).unwrap();
+    assert_eq!(rows, parse_rows(body.as_bytes(), 1000, 1000).unwrap());
+    assert_eq!(rows.len(), body.lines().count() - 1, "{body}");
+
+    rows.into_iter().filter(|(_, row)| row.is_err()).map(|(number, _)| number).collect()
+}
+
+#[test]
+fn shifted_row_is_rejected_but_a_comma_after_every_row_is_not() {
+    for (rows, expected) in [
+        ("a,Lopez, Maria,\n", &[2][..]),
+        ("a,1,200,\nb,2,\n", &[2]),
+        ("a,1,\nb,1,200,\nc,1,300,\nd,4,\n", &[3, 4]),
+        ("a,1,,\nb,1,200,,\nc,3,,\n", &[3]),
+        ("a,1,x,\n", &[]),
+        ("a, 1,x,\nb,2,x,\nc,3,x", &[]),
+        (&"a,1,x,\n".repeat(200), &[]),
+    ] {
+        assert_eq!(rejected_lines(&format!("key,value,content_type\n{rows}")), expected, "{rows}");
+    }
+
+    assert!(rejected_lines("key,value\na,1\nb,2,\n").is_empty());
+}
+
+#[test]
+fn quote_escaped_with_a_backslash_is_rejected_but_other_backslashes_are_not() {
+    let rejected = |cell: &str| rejected_lines(&format!("key,value\na,{cell}\nb,2\n"));
+
+    for cell in [r#""say \"hi\"""#, r#""a 5\" disk""#, r#""{\"a\":1}""#, r#"say \"hi\""#] {
+        assert_eq!(rejected(cell), [2], "{cell}");
+    }
+    for cell in [r#""C:\""#, r#""C:\" "#, r#""{""a"":""\""x""}""#, r#"{"a":"\"x"}"#, r"C:\"] {
+        assert!(rejected(cell).is_empty(), "{cell}");
+    }
+}
