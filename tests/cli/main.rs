@@ -6,6 +6,7 @@ mod export_import;
 mod fake;
 mod faults;
 mod first_hour;
+mod forwarded;
 mod habits;
 mod membership;
 mod retries;

@@ -10,6 +10,7 @@ pub(in crate::cli) mod connector;
 pub(in crate::cli) mod credentials;
 pub(in crate::cli) mod dev_nodes;
 pub(in crate::cli) mod host;
+pub(in crate::cli) mod membership;
 mod retry;
 
 use std::future::Future;

@@ -43,7 +43,12 @@ pub(super) struct NodeReport {
 }
 
 /// Queries the member at `address`. `source` is the node that reported that address.
-pub(super) async fn query_member(client: &Client, source: &Host, address: &str) -> NodeReport {
+pub(super) async fn query_member(
+    client: &Client,
+    source: &Host,
+    cluster_id: &str,
+    address: &str,
+) -> NodeReport {
     let not_asked =
         |reason: String| NodeReport { query_error: Some(reason), ..NodeReport::default() };
     if source.is_proxy() {
@@ -55,6 +60,7 @@ pub(super) async fn query_member(client: &Client, source: &Host, address: &str) 
     };
 
     let request = async {
+        client.check_membership(&host, cluster_id).await?;
         let ready = client.get(&host, "/readyz?verbose").await?;
         let metrics = client.get(&host, "/metrics").await?;
         Ok::<_, CliError>((ready, metrics))

@@ -2,6 +2,8 @@
 //! node, and deletes it. Then it creates another key, and checks that a second node refuses to
 //! create it again.
 
+use std::time::Duration;
+
 use a3_ports::Entropy as _;
 use bytes::Bytes;
 use clap::Args;
@@ -10,7 +12,9 @@ use hyper::header::{HeaderMap, HeaderValue, IF_NONE_MATCH};
 use serde::Serialize;
 
 use crate::cli::CliError;
-use crate::cli::client::{Client, Host, HostArgs, RestResponse, block_on, fetch, key_path};
+use crate::cli::client::{
+    Client, Host, HostArgs, RestResponse, block_on, fetch, key_path, with_timeout,
+};
 use crate::cli::error::STATUS_ADVICE;
 use crate::cli::output::{self, Output, from_json};
 use crate::rest::NodeName;
@@ -18,14 +22,17 @@ use crate::rest::cluster::ClusterBody;
 use crate::rest::records::ReceiptBody;
 use crate::system::SystemEntropy;
 
+/// How long to wait for a node at the address that it advertises.
+const ADDRESS_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// Test a cluster with a few reads and writes, and print each check.
 ///
 /// Writes a key through one node, reads it through every node and deletes it. Then checks that a
 /// key can be created only once.
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Smoke {
-    /// Nodes to test [default: all members known to --host, or only --host if its URL includes a
-    /// path].
+    /// Nodes to test [default: all members known to --host, or only --host if it is a proxy or a
+    /// forwarded port].
     #[arg(long, value_delimiter = ',', value_name = "HOST,...")]
     hosts: Vec<Host>,
     #[command(flatten)]
@@ -52,14 +59,17 @@ impl Smoke {
     pub(in crate::cli) fn run(self) -> Result<(), CliError> {
         block_on(async {
             let client = Client::new();
+            let mut cluster_id = None;
             let hosts = if self.hosts.is_empty() {
-                member_hosts(&client, &self.target.host).await?
+                let cluster: ClusterBody = fetch(&client, &self.target.host, "/cluster").await?;
+                cluster_id = Some(cluster.cluster_id.clone());
+                self.member_hosts(&client, &cluster).await?
             } else {
                 self.hosts
             };
 
             let is_json = self.output.is_json();
-            let mut test = SmokeTest { client, is_json, checks: Vec::new() };
+            let mut test = SmokeTest { client, cluster_id, is_json, checks: Vec::new() };
             test.run(&hosts).await?;
             if is_json {
                 output::print_json(&test.checks)?;
@@ -73,23 +83,46 @@ impl Smoke {
             }
         })
     }
-}
 
-async fn member_hosts(client: &Client, host: &Host) -> Result<Vec<Host>, CliError> {
-    let cluster: ClusterBody = fetch(client, host, "/cluster").await?;
-    if host.is_proxy() {
-        return Ok(vec![host.clone()]);
+    /// Returns the members' addresses, or only `--host` if those addresses do not work from here.
+    async fn member_hosts(
+        &self,
+        client: &Client,
+        cluster: &ClusterBody,
+    ) -> Result<Vec<Host>, CliError> {
+        let named_host = &self.target.host;
+        if named_host.is_proxy() {
+            return Ok(vec![named_host.clone()]);
+        }
+
+        let mut hosts = Vec::new();
+        for member in &cluster.members {
+            let host = named_host
+                .for_member(&member.http_address)
+                .map_err(|e| CliError::Failed(format!("a member has an invalid address: {e}")))?;
+
+            // The node that has just responded is up, so if we cannot find it at its own address,
+            // we must be outside the cluster's network.
+            if member.id == cluster.node {
+                let check = client.check_membership(&host, &cluster.cluster_id);
+                if let Err(error) = with_timeout(ADDRESS_CHECK_TIMEOUT, &host, check).await {
+                    self.output.print_hint(&format!(
+                        "a3: {error}\n  testing only {named_host}; list more nodes with --hosts"
+                    ));
+                    return Ok(vec![named_host.clone()]);
+                }
+            }
+            hosts.push(host);
+        }
+        Ok(hosts)
     }
-
-    let hosts = cluster.members.iter().map(|m| host.for_member(&m.http_address));
-    hosts
-        .collect::<Result<_, String>>()
-        .map_err(|e| CliError::Failed(format!("a member has an invalid address: {e}")))
 }
 
 /// Runs the checks, printing and recording each result.
 struct SmokeTest {
     client: Client,
+    /// The cluster of the first node that responded.
+    cluster_id: Option<String>,
     is_json: bool,
     checks: Vec<SmokeCheck>,
 }
@@ -157,11 +190,9 @@ impl SmokeTest {
     /// Returns the nodes that respond and belong to the same cluster as the first one.
     async fn check_nodes(&mut self, hosts: &[Host]) -> Result<Vec<SmokeNode>, CliError> {
         let mut nodes = Vec::new();
-        let mut cluster_id: Option<String> = None;
-
         for host in hosts {
             let response = fetch::<ClusterBody>(&self.client, host, "/cluster").await;
-            let result = response.and_then(|cluster| match &cluster_id {
+            let result = response.and_then(|cluster| match &self.cluster_id {
                 Some(expected) if *expected != cluster.cluster_id => {
                     Err(CliError::Failed(format!(
                         "{host}: this node belongs to cluster {}, but the first node belongs to \
@@ -178,7 +209,7 @@ impl SmokeTest {
                 Err(_) => "a node is up".to_owned(),
             };
             if let Some(cluster) = self.record(description, result)? {
-                cluster_id = Some(cluster.cluster_id);
+                self.cluster_id = Some(cluster.cluster_id);
                 nodes.push(SmokeNode { name: cluster.node, host: host.clone() });
             }
         }

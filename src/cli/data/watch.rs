@@ -75,6 +75,8 @@ struct WatchLine<'a> {
 
 /// The state that a watch keeps when it fails over to another node.
 struct WatchProgress {
+    /// The cluster that is being watched, once a node has named it.
+    cluster_id: Option<String>,
     cursor: Option<String>,
     /// How many more changes to print before `--limit` is reached.
     remaining_changes: u64,
@@ -94,6 +96,7 @@ impl Watch {
             hosts.extend(several.iter().cloned().map(Host::from_address));
         }
         let mut progress = WatchProgress {
+            cluster_id: None,
             cursor: self.cursor.clone(),
             remaining_changes: self.limit.unwrap_or(u64::MAX),
             has_received_event: false,
@@ -144,11 +147,19 @@ impl Watch {
         hosts: &mut Vec<Host>,
         progress: &mut WatchProgress,
     ) -> Result<(), CliError> {
+        if let Some(cluster_id) = &progress.cluster_id
+            && *host != self.target.host
+        {
+            with_timeout(START_TIMEOUT, host, client.check_membership(host, cluster_id)).await?;
+        }
+
         let headers = cursor_header(progress.cursor.as_deref())?;
         let mut body =
             with_timeout(START_TIMEOUT, host, download(host, &self.request_path(), headers))
                 .await?;
-        discover_members(client, host, hosts).await;
+        if let Some(cluster_id) = discover_members(client, host, hosts).await {
+            progress.cluster_id = Some(cluster_id);
+        }
 
         let mut events = SseReader::default();
         loop {
@@ -196,11 +207,12 @@ impl Watch {
     }
 }
 
-/// Adds the cluster's members to the hosts that the watch can fail over to. Errors are ignored.
-async fn discover_members(client: &Client, host: &Host, hosts: &mut Vec<Host>) {
+/// Adds the cluster's members to the hosts that the watch can fail over to. Returns the cluster's
+/// ID, or `None` if the request fails.
+async fn discover_members(client: &Client, host: &Host, hosts: &mut Vec<Host>) -> Option<String> {
     let limit = if hosts.len() > 1 { MEMBER_REFRESH_TIMEOUT } else { START_TIMEOUT };
     let request = fetch::<ClusterBody>(client, host, "/cluster");
-    let Ok(Ok(cluster)) = timeout(limit, request).await else { return };
+    let cluster = timeout(limit, request).await.ok()?.ok()?;
 
     for member in &cluster.members {
         if let Ok(member_host) = host.for_member(&member.http_address)
@@ -209,6 +221,7 @@ async fn discover_members(client: &Client, host: &Host, hosts: &mut Vec<Host>) {
             hosts.push(member_host);
         }
     }
+    Some(cluster.cluster_id)
 }
 
 /// Puts the cursor in a header. In a large cluster, the cursor and a long prefix together might not

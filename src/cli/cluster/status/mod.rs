@@ -130,6 +130,7 @@ async fn fetch_status(client: &Client, host: &Host) -> Result<(RawStatus, Status
         join_all(cluster_body.members.iter().map(|m| node_report::query_member(
             client,
             host,
+            &cluster_body.cluster_id,
             &m.http_address
         )))
     );

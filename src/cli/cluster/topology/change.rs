@@ -16,6 +16,7 @@ use serde_json::{Value, json};
 use super::request::RequestedChange;
 use crate::cli::CliError;
 use crate::cli::arguments::{parse_duration_arg, with_wait_limit};
+use crate::cli::client::membership::check_cluster_id;
 use crate::cli::client::{Client, Host, HostArgs, block_on, fetch, with_timeout};
 use crate::cli::output::terminal::show_progress;
 use crate::cli::output::{self, Output, from_json};
@@ -81,7 +82,7 @@ pub(super) async fn wait_until_finished(
     requested: Option<&RequestedChange>,
 ) -> Result<Value, CliError> {
     let since = from_json::<ChangeBody>(started)?.since;
-    let mut nodes = NodeCandidates { client, hosts: vec![host.clone()] };
+    let mut nodes = NodeCandidates { client, hosts: vec![host.clone()], cluster_id: None };
     let mut change = started.clone();
     let mut inferred = None;
     let mut failed_polls = 0;
@@ -135,6 +136,8 @@ fn add_outcome(
 struct NodeCandidates<'a> {
     client: &'a Client,
     hosts: Vec<Host>,
+    /// The cluster of the first node that responded.
+    cluster_id: Option<String>,
 }
 
 impl NodeCandidates<'_> {
@@ -165,7 +168,7 @@ impl NodeCandidates<'_> {
     }
 
     async fn fetch_change_from(
-        &self,
+        &mut self,
         host: &Host,
     ) -> Result<(Option<Value>, ClusterBody), CliError> {
         let response = self.client.get(host, CHANGE_PATH).await?;
@@ -176,7 +179,11 @@ impl NodeCandidates<'_> {
 
         // The order of the two requests matters. If the first one shows that the change has
         // finished, the cluster state fetched after it is sure to include the outcome.
-        Ok((change, fetch(self.client, host, "/cluster").await?))
+        let cluster: ClusterBody = fetch(self.client, host, "/cluster").await?;
+
+        let expected = self.cluster_id.get_or_insert_with(|| cluster.cluster_id.clone());
+        check_cluster_id(host, &cluster.cluster_id, expected)?;
+        Ok((change, cluster))
     }
 }
 
