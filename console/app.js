@@ -112,6 +112,7 @@ function lost() {
   const others = (snapshot?.cluster?.members ?? []).filter(member => member.id !== snapshot.node && member.reachable);
   const links = others.map(member => el("a", { href: `//${member.http_address}/${location.hash}` }, member.id));
   const parts = [el("strong", {}, refusal ? `${node} refused the request: ${refusal}.` : `${node} does not respond.`), " Showing the last known state while reconnecting."];
+  if (snapshot?.dev && !refusal) parts.push(" If it was killed or paused, run ", el("code", {}, `a3 dev start ${node}`), " in a terminal to continue here.");
   if (links.length) parts.push(" Open the console of another node: ", ...links.flatMap(link => [link, " "]));
   return { key: `lost ${refusal} ${links.map(link => link.href)}`, parts };
 }

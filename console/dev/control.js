@@ -9,6 +9,8 @@ import { el, follow, text } from "../dom.js";
 /** For this many milliseconds, a snapshot may be older than a response. */
 const LAG_MS = 2_000;
 const TOAST_MS = 8_000;
+const PROBE_MS = 4_000;
+const FORWARD_ADVICE = "If the cluster is remote, forward each node's port under its own number.";
 
 /** @type {{ snapshot: Snapshot, dev: Dev, own: number, redraw: () => void }} */
 export const now = { redraw() {} };
@@ -71,19 +73,57 @@ export function warn(message) {
   timer = setTimeout(text, TOAST_MS, toast, "");
 }
 
-/** A running node that is not among these. @param {number[]} ending */
-export const refuge = ending => nodes().find(row => life(row) === "running" && !ending.includes(row.node));
+/** @param {import("../types").DevNode} row */
+const port = row => row.http.split(":").pop();
+/** @param {import("../types").DevNode} row */
+export const address = row => `//${location.hostname}:${port(row)}/${location.hash}`;
 
-/** Opens the same view on a node that does not end. @param {number[]} ending */
-export function move(ending) {
-  const row = refuge(ending);
-  if (!row || isMoving) return;
-  isMoving = true;
-  location.replace(address(row));
+/** Whether the browser can open the node at this URL. @param {string} url */
+async function isReachable(url) {
+  // If our own port has another number here, the other numbers may belong to another cluster.
+  if (port(now.dev.nodes.find(row => row.node === now.own)) !== (location.port || "80")) return false;
+  const options = { mode: "no-cors", credentials: "omit", signal: AbortSignal.timeout(PROBE_MS) };
+  return fetch(`//${new URL(url, location).host}/livez`, options).then(() => true, () => false);
 }
 
-/** @param {import("../types").DevNode} row */
-export const address = row => `//${location.hostname}:${row.http.split(":").pop()}/${location.hash}`;
+/** The address of a reachable node that is not among these. @param {number[]} ending */
+async function refuge(ending) {
+  for (const row of nodes()) {
+    if (life(row) === "running" && !ending.includes(row.node) && await isReachable(address(row))) return address(row);
+  }
+}
+
+/** @param {string} [url] */
+function moveTo(url) {
+  if (!url || isMoving) return;
+  isMoving = true;
+  location.replace(url);
+}
+
+/** Opens the same view on a node that does not end, if there is one. @param {number[]} ending */
+export const move = ending => refuge(ending).then(moveTo);
+
+/** Sends a request that ends the page's own node, provided that the page can move. @param {object} request */
+export async function orderAndMove(request) {
+  const url = await refuge([now.own]);
+  if (url) {
+    order(request);
+    return moveTo(url);
+  }
+  const hasPeers = nodes().some(row => life(row) === "running" && row.node !== now.own);
+  warn(hasPeers ? `n${now.own} serves this page, and your browser cannot reach another node. Choose another node, or use a terminal. ${FORWARD_ADVICE}`
+    : `n${now.own} is the last node that serves this page. Start another node first.`);
+}
+
+/** Follows a link to a node only if the browser can reach it. @param {MouseEvent} event */
+export async function followLink(event) {
+  const link = event.target.closest("a[href^='//']");
+  if (!link) return;
+  event.preventDefault();
+  const { href, host, target } = link;
+  if (await isReachable(href)) open(href, target || event.ctrlKey || event.metaKey ? "_blank" : "_self", "noopener");
+  else warn(`The node at ${host} is down, or your browser cannot reach it. ${FORWARD_ADVICE}`);
+}
 
 /**
  * Moves if the node was killed from elsewhere. A node that stops in order is not ready at the end.

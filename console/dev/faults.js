@@ -2,7 +2,7 @@
  * The row of buttons that inject faults into the selected node, or heal them.
  */
 import { button, el, text } from "../dom.js";
-import { amount, isCut, life, move, nodePicker, nodes, now, order, refuge, select, selected, warn } from "./control.js";
+import { amount, isCut, life, nodePicker, nodes, now, order, orderAndMove, select, selected } from "./control.js";
 
 const SLOW_MS = 200, CLOCK_MS = 90_000;
 
@@ -48,7 +48,6 @@ function actions(row) {
 function press(at) {
   const [, request] = actions(selected())[at], { node } = request;
   const stopsOwn = node === now.own && ["kill", "pause"].includes(request.do);
-  if (stopsOwn && !refuge([node])) return warn(`n${node} is the last node that serves this page. Start another node first.`);
-  order(request);
-  if (stopsOwn) move([node]);
+  if (stopsOwn) orderAndMove(request);
+  else order(request);
 }

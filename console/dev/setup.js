@@ -3,7 +3,7 @@
  */
 import { button, el } from "../dom.js";
 import { counted, listed } from "../format.js";
-import { move, now, order } from "./control.js";
+import { now, order, orderAndMove } from "./control.js";
 
 const NODES = ["n1", "n2", "n3"];
 
@@ -24,10 +24,7 @@ export function needed() {
 /** @param {ReturnType<typeof needed>} need */
 export function offer({ running, changes, error }) {
   const all = at => listed(changes.map(change => change[at]));
-  const start = () => {
-    order({ do: "setup" });
-    if (!NODES.includes(`n${now.own}`)) move([now.own]);
-  };
+  const start = () => (NODES.includes(`n${now.own}`) ? order : orderAndMove)({ do: "setup" });
   return el("section", { class: "panel slide" },
     el("p", {}, "The lessons need the nodes n1, n2 and n3, and three copies of each key."),
     el("p", { role: "status" }, running ? "The cluster is being changed. This takes a few seconds." : `This cluster ${all(0)}. The change keeps your data.`),

@@ -21,6 +21,7 @@ export async function install(snapshot, mount) {
     document.querySelector("main").append(el("section", { role: "tabpanel", id: `view-${name}`, "aria-labelledby": `tab-${name}`, hidden: true }));
   }
   document.querySelector("main").append(control.toast, words.tip);
+  addEventListener("click", control.followLink);
   words.load();
   mount({ timeline, learn, network });
   return control.onLost;

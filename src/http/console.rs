@@ -6,7 +6,7 @@
 //!
 //! Invariants:
 //! - The page may load only from this node and run only its own modules. Its content security
-//!   policy enforces this.
+//!   policy enforces this. Under `a3 dev`, it may also probe `/livez` on other local ports.
 //! - A file and its ETag change only when the binary does. Browsers revalidate files on every use.
 //! - The files in `console/dev/` are served only by nodes that `a3 dev` started.
 
@@ -34,6 +34,9 @@ use super::request::query::NoParameters;
 const CONTENT_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; \
     img-src 'self'; connect-src 'self'; base-uri 'none'; form-action 'none'; \
     frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types timeline";
+/// Lets the page of an `a3 dev` node check that the browser can reach another node before it moves
+/// there. The user may have forwarded only one port.
+const DEV_CONNECT_SOURCES: &str = "connect-src 'self' localhost:*/livez 127.0.0.1:*/livez";
 
 #[derive(Debug)]
 struct Asset {
@@ -142,8 +145,15 @@ fn find_asset(assets: &'static [Asset], name: &str) -> Result<&'static Asset, Pr
 }
 
 /// Returns the console's HTML page.
-pub(super) fn page_response(headers: &HeaderMap) -> Response {
-    asset_response(&ASSETS[0], headers)
+pub(super) fn page_response(headers: &HeaderMap, is_dev_node: bool) -> Response {
+    let mut response = asset_response(&ASSETS[0], headers);
+    if is_dev_node
+        && let Ok(policy) =
+            CONTENT_POLICY.replace("connect-src 'self'", DEV_CONNECT_SOURCES).parse()
+    {
+        response.headers_mut().insert(CONTENT_SECURITY_POLICY, policy);
+    }
+    response
 }
 
 fn asset_response(asset: &Asset, request_headers: &HeaderMap) -> Response {

@@ -113,7 +113,7 @@ const LINKS: Links = Links {
 )]
 async fn index(State(api): Api, headers: HeaderMap, _: NoParameters) -> Result<Response, Problem> {
     if console::prefers_html(&headers) {
-        return Ok(console::page_response(&headers));
+        return Ok(console::page_response(&headers, api.dev_panel.is_some()));
     }
 
     let identity = api.node.identity();

@@ -552,3 +552,62 @@ def test_challenge(tmp_path: pathlib.Path) -> None:
         press(slide, "Check")
         slide.get_by_text("Check passed.").wait_for()
         browser.check_quiet(dev.url(1))
+
+
+def stays_on_its_node(page: Page, dev: Dev) -> None:
+    """Tries everything that leads to another node, on a page that can reach only n1."""
+    origin = page.url.partition("#")[0]
+    page.locator("#tab-network").wait_for()
+    go(page, "cluster")
+    page.locator("article[aria-label='Node n2'] a").click()
+    page.get_by_text(f"{dev.port + 1} is down, or your browser cannot reach it").wait_for()
+
+    go(page, "network")
+    card(page, 3).get_by_role("link").click()
+    page.get_by_text(f"{dev.port + 2} is down, or your browser cannot reach it").wait_for()
+    for fault in ("Kill", "Pause"):
+        inject(page, 1, fault)
+        page.get_by_text("n1 serves this page").wait_for()
+    screenshot(page, "learn-forwarded-kill.png")
+
+    # The second step of this lesson kills n1.
+    page.goto(f"{origin}#learn/16")
+    slide = page.locator(".slide")
+    slide.locator(".guess button").first.click()
+    check(passes(slide), "the first step passes")
+    press(slide, "Next")
+    slide.locator(".guess button").first.click()
+    press(slide, "Run")
+    page.locator("#notice", has_text="a3 dev start n1").wait_for()
+    screenshot(page, "learn-forwarded-lesson.png")
+
+    wait_until("the step finishes", lambda: not dev.ask({"do": "ls"}, node=2)["step"]["running"], DEADLINE)
+    dev.ask({"do": "start", "node": 1}, node=2)
+    slide.get_by_role("button", name="Next lesson").wait_for()
+    check(page.url.startswith(origin) and len(page.context.pages) == 1, "the page stays, and the lesson continues")
+    page.context.close()
+
+
+def test_forwarded(tmp_path: pathlib.Path) -> None:
+    """With only one port forwarded, no link, button or lesson leaves the page."""
+    debian("socat", "socat")
+    with dev_cluster("--rf", str(NODES)) as dev, browsing() as browser, contextlib.ExitStack() as held:
+        say("Under another number")
+        port = adjacent_ports(1, held)
+        tunnel = spawn(["socat", f"TCP-LISTEN:{port},bind=127.0.0.1,reuseaddr,fork", f"TCP:127.0.0.1:{dev.port}"], tmp_path / "log")
+        held.callback(tunnel.terminate)
+        wait_until("the tunnel is open", lambda: Dev(port).ask({"do": "ls"}), DEADLINE)
+        stays_on_its_node(opened(browser, Dev(port).url(1)), dev)
+
+        say("Under its own number")
+        page = opened(browser, dev.url(1))
+        for node in (2, 3):
+            page.context.route(f"{dev.url(node)}/**", lambda route: route.abort("connectionrefused"))
+        stays_on_its_node(page, dev)
+
+        say("With all ports")
+        page = opened(browser, f"{dev.url(2)}/#cluster")
+        page.locator("#tab-network").wait_for()
+        page.locator("article[aria-label='Node n1'] a").click()
+        page.wait_for_url(f"{dev.url(1)}/**")
+        own_node(page, dev)
