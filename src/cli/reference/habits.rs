@@ -40,7 +40,16 @@ const UNKNOWN_COMMAND_ADVICE: &[(&[&str], &str)] = &[
     (&["stop", "down"], "Ctrl-C stops a3 dev; to stop one of its nodes: a3 dev stop NODE"),
     (&["restart"], "to restart an a3 dev node: a3 dev stop NODE, then a3 dev start NODE"),
     (&["logs"], "to follow the logs of a test cluster: a3 dev logs"),
-    (&["kill", "pause", "cut", "heal"], "to inject or clear faults, see a3 dev --help"),
+    (&["timeline", "history"], "to see what happened to a key: a3 dev timeline KEY"),
+    (
+        &["partition", "isolate", "disconnect", "split"],
+        "to cut a node off from the others: a3 dev cut NODE",
+    ),
+    (&["reconnect", "unfreeze"], "to clear all faults: a3 dev heal"),
+    (
+        &["kill", "crash", "pause", "cut", "slow", "delay", "clock", "fill", "freeze", "heal"],
+        "to inject or clear faults, see a3 dev --help",
+    ),
 ];
 
 /// Rewrites the arguments into the form that clap expects. Leading options move after the command,

@@ -4,7 +4,9 @@ pub(super) mod service;
 
 use std::path::{Path, PathBuf};
 
+use a3_ports::Clock as _;
 use a3_timeline::{EventKind, Story, Timeline, draw, draw_story};
+use a3_types::units::parse_duration;
 use clap::{Args, ValueEnum};
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 
@@ -12,6 +14,7 @@ use crate::cli::arguments::{KeyArg, key_parser};
 use crate::cli::dev_control::request::ControlRequest;
 use crate::cli::dev_control::socket::{find_cluster_dir, send_request};
 use crate::cli::{CliError, output};
+use crate::system::SystemClock;
 use service::{RecentKeyRow, TimelineReply};
 
 #[derive(Debug, Args)]
@@ -19,8 +22,8 @@ pub(super) struct TimelineArgs {
     /// Key to show [default: list the most recently used keys].
     #[arg(value_parser = key_parser(), required_if_eq("format", "svg"))]
     key: Option<KeyArg>,
-    /// Start at this Unix time, in milliseconds.
-    #[arg(long, value_name = "MS")]
+    /// Start at this Unix time, in milliseconds, or this long ago, such as 10s.
+    #[arg(long, value_name = "TIME", value_parser = parse_since)]
     since: Option<u64>,
     /// Show every event, instead of folding repetitions and fitting the diagram to a screen.
     #[arg(long)]
@@ -41,6 +44,18 @@ pub(in crate::cli) enum TimelineFormat {
     Text,
     Json,
     Svg,
+}
+
+/// Parses the argument of `--since` into a Unix time in milliseconds.
+fn parse_since(text: &str) -> Result<u64, &'static str> {
+    if let Ok(unix_ms) = text.parse() {
+        return Ok(unix_ms);
+    }
+
+    let age = parse_duration(text)
+        .ok_or("must be a duration such as 10s, or a Unix time in milliseconds")?;
+    let age_ms = u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
+    Ok(SystemClock.wall_ms().saturating_sub(age_ms))
 }
 
 impl TimelineArgs {
