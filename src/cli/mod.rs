@@ -19,7 +19,6 @@ mod reference;
 mod serve;
 mod token;
 
-use std::ffi::OsString;
 use std::process::ExitCode;
 
 use clap::{ArgMatches, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
@@ -32,7 +31,7 @@ use reference::{habits, help};
 pub fn run() -> ExitCode {
     match parse_arguments() {
         Ok((cli, as_json)) => cli.run().unwrap_or_else(|error| error.report(as_json)),
-        Err(error) if error.use_stderr() && asks_for_json(std::env::args_os().skip(1)) => {
+        Err(error) if error.use_stderr() && output::is_json_requested() => {
             let text = error.render().to_string();
             CliError::Usage(text.trim().trim_start_matches("error: ").to_owned()).report(true)
         }
@@ -53,17 +52,6 @@ fn parse_arguments() -> Result<(Cli, bool), clap::Error> {
     let matches = command.try_get_matches_from(arguments).map_err(habits::with_advice)?;
     let cli = Cli::from_arg_matches(&matches).map_err(|e| e.format(&mut Cli::command()))?;
     Ok((cli, is_json(&matches)))
-}
-
-/// Looks for `-o json` in arguments that clap rejected, so that even usage errors can be JSON.
-fn asks_for_json(arguments: impl Iterator<Item = OsString>) -> bool {
-    let arguments: Vec<OsString> = arguments.take_while(|argument| argument != "--").collect();
-    let is_any_of = |argument: &OsString, names: &[&str]| names.iter().any(|name| argument == name);
-
-    arguments.iter().any(|argument| is_any_of(argument, &["-ojson", "-o=json", "--output=json"]))
-        || arguments
-            .windows(2)
-            .any(|pair| is_any_of(&pair[0], &["-o", "--output"]) && pair[1] == "json")
 }
 
 /// Whether the parsed command line includes `-o json`.

@@ -232,3 +232,41 @@ fn secured_cluster_stays_secured_and_is_used_with_its_files() {
         assert_eq!(mode & 0o777, 0o600, "{secret}");
     }
 }
+
+#[test]
+fn directory_alone_determines_the_nodes_of_an_existing_cluster() {
+    for count in [1, 4] {
+        let temporary = tempfile::tempdir().unwrap();
+        let dir = temporary.path().to_str().unwrap();
+        let port = free_ports();
+
+        for options in [&["--nodes", &count.to_string()][..], &[], &["--nodes", "1"]] {
+            let dev = Dev::start_exactly(temporary.path(), port, options);
+            assert_eq!(listed(dir).len(), count, "{options:?}");
+            assert_eq!(dev.interrupt(), 0);
+        }
+    }
+}
+
+#[test]
+fn ignored_bind_address_is_reported_with_an_alternative() {
+    // The impossible replication factor keeps the cluster from starting.
+    let output = a3(&["dev", "--rf", "5"]).env("BIND_ADDR", "0.0.0.0").output().unwrap();
+
+    let (_, _, stderr) = code_and_output(output);
+    assert!(stderr.contains("BIND_ADDR has no effect"), "{stderr}");
+    assert!(stderr.contains("--network host"), "{stderr}");
+}
+
+#[test]
+fn timeline_starts_a_duration_ago() {
+    let temporary = tempfile::tempdir().unwrap();
+    let dir = temporary.path().to_str().unwrap();
+    let port = free_ports();
+    let _dev = Dev::start(temporary.path(), port);
+    assert_eq!(run(&["put", "shape", "round", "--host", &port.to_string()]).0, 0);
+
+    let keys_since = |since| run(&["dev", "timeline", "--since", since, "--dir", dir]);
+    assert!(keys_since("1h").1.contains("shape"));
+    assert!(keys_since("noon").2.contains("such as 10s"));
+}

@@ -40,7 +40,11 @@ fn each_line_of_the_banner_works_in_its_order() {
     let (dev, banner) = dev(home.path(), "");
     assert!(banner.contains("3 nodes, 2 copies"), "{banner}");
 
-    let rows = banner.lines().filter(|line| line.starts_with("  "));
+    let mut rows = banner.lines().filter(|line| line.starts_with("  "));
+    let export = rows.next().unwrap();
+    assert!(export.starts_with("  export A3_HOST="), "{banner}");
+    Terminal::run(home.path(), &format!("sh -c '{export}; a3 put shape round'"));
+
     let lines = rows.map(|row| row[BANNER_COLUMNS.start..row.len().min(BANNER_COLUMNS.end)].trim());
     let mut tried = 0;
     for line in lines {

@@ -1,16 +1,20 @@
 //! Looks up the REST addresses of the nodes in a running `a3 dev` cluster.
 
 use std::path::Path;
+use std::sync::Once;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use tokio::time::timeout;
 
-use crate::cli::CliError;
 use crate::cli::client::credentials::use_dev_cluster;
 use crate::cli::client::host::DEFAULT_ADDRESS;
 use crate::cli::dev_control::request::ControlRequest;
-use crate::cli::dev_control::socket::{DIR_VARIABLE, find_cluster_dir, request_state};
+use crate::cli::dev_control::socket::{
+    DIR_VARIABLE, find_cluster_dir, request_state, running_clusters,
+};
 use crate::cli::dev_control::state::DevState;
+use crate::cli::{CliError, output};
 
 /// How long a command without `--host` waits for `a3 dev` to list its nodes. The limit is needed
 /// because `a3 dev` does not reply while it is starting up.
@@ -66,11 +70,39 @@ pub(in crate::cli) async fn addresses_in_dir(dir: &Path) -> Result<Vec<String>, 
     Ok(state.running_nodes().map(|row| row.http_address.clone()).collect())
 }
 
-/// Returns the addresses of all running `a3 dev` nodes, if `address` is a node in that cluster.
+/// Returns the addresses of the running nodes, if `address` belongs to one of this user's `a3 dev`
+/// clusters. Warns if the user has a cluster elsewhere, because on a shared machine `address` is
+/// then likely to be someone else's.
 pub(in crate::cli) async fn addresses_of_cluster_at(address: &str) -> Option<Vec<String>> {
-    let request = async { request_state(&find_cluster_dir().await?, &ControlRequest::Ls).await };
-    let state = timeout(REPLY_TIMEOUT, request).await.ok()?.ok()?;
-    running_addresses(&state, address)
+    let dirs = running_clusters(&std::env::temp_dir()).await.ok()?;
+    let requests =
+        dirs.iter().map(|dir| timeout(REPLY_TIMEOUT, request_state(dir, &ControlRequest::Ls)));
+    let replies = join_all(requests).await;
+    let clusters: Vec<DevState> =
+        replies.into_iter().filter_map(|reply| reply.ok()?.ok()).collect();
+
+    let addresses = clusters.iter().find_map(|state| running_addresses(state, address));
+    if addresses.is_none()
+        && let Some(own_node) = clusters.iter().flat_map(DevState::running_nodes).next()
+    {
+        warn_about_bypassed_cluster(address, &own_node.http_address);
+    }
+    addresses
+}
+
+/// Prints the warning once, however often the command retries. It is suppressed with `-o json`,
+/// where stderr must contain only JSON.
+fn warn_about_bypassed_cluster(address: &str, own_address: &str) {
+    static WARNING: Once = Once::new();
+    if output::is_json_requested() {
+        return;
+    }
+
+    let warning = format!(
+        "a3: warning: using {address}, which is not part of your a3 dev cluster\n  \
+         to use your own cluster: export A3_HOST={own_address}"
+    );
+    WARNING.call_once(|| output::print_note(&warning));
 }
 
 /// Returns the addresses of the running dev nodes, or `None` if `address` is not part of the dev

@@ -9,6 +9,7 @@ use std::path::PathBuf;
 use std::process::ExitStatus;
 use std::time::Duration;
 
+use a3_node::topology::consensus::DEAD_MEMBER_TIMEOUT;
 use a3_timeline::recording::Collector;
 use a3_types::NodeNum;
 use a3_types::limits::{MEMBERS_MAX, WEIGHT_MAX, ZONE_BYTES_MAX};
@@ -16,16 +17,18 @@ use bytes::Bytes;
 use tokio::time::{Instant, timeout_at};
 
 use super::super::{CliError, output};
-use super::plan::{DevClusterPlan, DevNodePlan, SavedDevNode, quoted_path};
-use super::process::{DevProcess, error_with_log, exit_text, is_on_path};
+use super::plan::{DevClusterPlan, DevNodePlan, SavedDevNode, quoted_path, saved_nodes};
+use super::process::{DevProcess, error_with_log, exit_text, is_on_path, with_thread_limit_advice};
 use crate::cli::dev_control::socket::is_discoverable;
 use crate::cli::dev_control::state::{
-    DevNodeRow, LEFT, PAUSED, RUNNING, STOPPED, STOPPING, leave_marker_path, no_such_node,
+    DevNodeRow, LEFT, PAUSED, RUNNING, STOPPED, STOPPING, no_such_node,
 };
 use crate::system::StopSignals;
 
-/// How long to wait, in total, for all nodes to become ready.
-pub(super) const READY_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long to wait, in total, for all nodes to become ready. A node that has lost its data spends
+/// the first part of this time waiting to replace its previous instance.
+pub(super) const READY_TIMEOUT: Duration =
+    DEAD_MEMBER_TIMEOUT.saturating_add(Duration::from_secs(60));
 /// How long a node may take to stop.
 pub(super) const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often the state of the nodes is checked.
@@ -58,7 +61,7 @@ impl DevCluster {
     /// # Errors
     /// Fails if a port is in use.
     pub(super) fn new(binary: PathBuf, plan: DevClusterPlan) -> Result<Self, CliError> {
-        let saved = plan.saved_nodes()?;
+        let saved = saved_nodes(&plan.dir)?;
         let added =
             saved.iter().map(|saved| saved.node).filter(|node| *node > plan.initial_node_count);
         let numbers = (1..=plan.initial_node_count).chain(added);
@@ -129,8 +132,8 @@ impl DevCluster {
                 events.into(),
             )
         });
-        let new_process =
-            result.map_err(|e| CliError::Failed(format!("cannot start {}: {e}", node.name)))?;
+        let new_process = result
+            .map_err(|e| with_thread_limit_advice(format!("cannot start {}: {e}", node.name)))?;
         Ok(process.insert(new_process).pid)
     }
 
@@ -144,16 +147,27 @@ impl DevCluster {
         self.members.iter().filter(|m| m.process.is_none() && !m.saved.left).map(|m| &m.node)
     }
 
-    /// Checks that no node has exited during startup.
+    pub(super) fn has_left(&self, node: u16) -> bool {
+        self.members.iter().any(|m| m.node.number == node && m.saved.left)
+    }
+
+    /// Checks that no node has failed during startup.
     ///
     /// # Errors
-    /// Fails if a node has exited. The error includes the tail of its log.
+    /// Fails if a member has exited. The error includes the tail of its log.
     pub(super) fn check_started(&mut self) -> Result<(), CliError> {
-        for member in &mut self.members {
-            if let Some((_, status)) = member.try_wait()? {
+        for index in 0..self.members.len() {
+            let member = &mut self.members[index];
+            let Some((process, status)) = member.try_wait()? else { continue };
+            if !process.take_leave_marker(&self.plan.dir) {
                 let message = format!("{} {} while starting", member.node.name, exit_text(status));
                 return Err(error_with_log(&message, &member.node.log_path));
             }
+
+            // The node was removed while it was down, and has only just found out.
+            member.saved.stopped = true;
+            member.saved.left = true;
+            self.save()?;
         }
         Ok(())
     }
@@ -186,9 +200,8 @@ impl DevCluster {
         for index in 0..self.members.len() {
             let Some((process, status)) = self.members[index].try_wait()? else { continue };
             let number = self.members[index].node.number;
-            let has_left =
-                std::fs::remove_file(leave_marker_path(&self.plan.dir, process.pid)).is_ok();
-            self.print_exit(&self.members[index].node, &process, status, has_left)?;
+            let has_left = process.take_leave_marker(&self.plan.dir);
+            self.print_exit(&self.members[index].node, &process, status, has_left);
 
             // Decide whether the next run should leave this node stopped. A node that exited with
             // an error, for example because it left the cluster, would only fail again. A node
@@ -205,7 +218,7 @@ impl DevCluster {
             if std::mem::take(&mut self.members[index].restart_on_exit)
                 && let Err(error) = self.start_or_resume(number)
             {
-                output::print_line(&error.to_string())?;
+                output::announce(&error.to_string());
             }
         }
         Ok(())
@@ -217,20 +230,20 @@ impl DevCluster {
         process: &DevProcess,
         status: ExitStatus,
         has_left: bool,
-    ) -> Result<(), CliError> {
+    ) {
         let name = &node.name;
         let pid = process.pid;
         if process.stopping {
-            return output::print_line(&format!("{name} (pid {pid}) has stopped"));
+            return output::announce(&format!("{name} (pid {pid}) has stopped"));
         }
         if has_left {
-            return output::print_line(&format!("{name} (pid {pid}) has left the cluster"));
+            return output::announce(&format!("{name} (pid {pid}) has left the cluster"));
         }
 
         let log = node.log_path.display();
-        output::print_line(&format!("{name} (pid {pid}) {}; its log is {log}", exit_text(status)))?;
+        output::announce(&format!("{name} (pid {pid}) {}; its log is {log}", exit_text(status)));
         let command = self.command_line(&format!("start {}", node.number));
-        output::print_verbatim(&format!("  to start it again: {command}"))
+        output::announce_verbatim(&format!("  to start it again: {command}"));
     }
 
     /// Returns an `a3 dev` command for this cluster that the user can paste into a shell.
@@ -318,7 +331,8 @@ impl DevCluster {
             }
         };
         self.save()?;
-        output::print_line(&format!("n{number} (pid {pid}) was added"))
+        output::announce(&format!("n{number} (pid {pid}) was added"));
+        Ok(())
     }
 
     fn plan_next_node(&self) -> Result<DevNodePlan, CliError> {
@@ -348,14 +362,16 @@ impl DevCluster {
                 return Err(CliError::Failed(format!("n{node} is already running (pid {pid})")));
             }
             process.resume();
-            return output::print_line(&format!("n{node} (pid {pid}) is running again"));
+            output::announce(&format!("n{node} (pid {pid}) is running again"));
+            return Ok(());
         }
 
         let pid = self.launch(index)?;
         self.members[index].saved.stopped = false;
         self.members[index].saved.left = false;
         self.save()?;
-        output::print_line(&format!("n{node} (pid {pid}) was started again"))
+        output::announce(&format!("n{node} (pid {pid}) was started again"));
+        Ok(())
     }
 
     /// Resumes the given node, or all nodes if `only` is `None`.

@@ -23,7 +23,7 @@ use super::load::table::render;
 use super::logs::LogsArgs;
 use super::process::error_with_log;
 use super::timeline::TimelineArgs;
-use super::wait::WaitCondition;
+use super::wait::{WaitCondition, explain_long_wait};
 use crate::cli::client::credentials::use_dev_cluster;
 use crate::cli::dev_control::request::{ControlRequest, FaultKind};
 use crate::cli::dev_control::socket::{find_cluster_dir, request_state};
@@ -550,6 +550,7 @@ async fn wait_ready(dir: &Path, row: &DevNodeRow) -> Result<(), CliError> {
         let Err(error) = check_ready(&client, &host, Duration::from_secs(1)).await else {
             return Ok(());
         };
+        explain_long_wait(node, &error);
 
         let current = fetch_row(dir, node).await?;
         if current.pid != row.pid {

@@ -5,6 +5,7 @@
 mod chaos;
 mod cluster;
 mod commands;
+mod existing;
 mod for_command;
 pub(super) mod learn;
 mod lessons;
@@ -52,6 +53,7 @@ use welcome::{DevWorkspace, welcome_text};
 const TWO_COPIES_WARNING: &str = "\
     With 2 copies, locks, counters and conditional writes fail if a node is down.\n\
     For an application that uses them, start a new cluster with: a3 dev --rf 3\n";
+const DEFAULT_NODE_COUNT: u16 = 3;
 const DEFAULT_RF: u8 = 2;
 /// The default replication factor with `--load`, `--chaos` or `-- COMMAND`. Two replicas are too
 /// few for fault testing: with one of them down, conditional writes fail and quorums have to rely
@@ -67,10 +69,9 @@ const RANDOM_SEED_LIMIT: u64 = 1_000_000;
 pub(super) struct Dev {
     #[command(subcommand)]
     command: Option<DevCommand>,
-    /// Number of nodes in a new cluster.
-    #[arg(long, default_value_t = 3,
-        value_parser = clap::value_parser!(u16).range(1..=MEMBERS_MAX as i64))]
-    nodes: u16,
+    /// Number of nodes in a new cluster [default: 3].
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..=MEMBERS_MAX as i64))]
+    nodes: Option<u16>,
     /// Replication factor: the number of nodes that store each key [default: 2; 3 with --load,
     /// --chaos or a command].
     #[arg(long, value_parser = clap::value_parser!(u8).range(1..=REPLICATION_FACTOR_MAX as i64))]
@@ -147,7 +148,8 @@ impl Dev {
         let expects_faults = self.load || self.chaos.is_some() || self.for_command;
         let rf =
             self.rf.unwrap_or(if expects_faults { DEFAULT_RF_WITH_FAULTS } else { DEFAULT_RF });
-        let plan = DevClusterPlan::new(self.nodes, rf, base_port, self.mesh_base_port, &dir)?;
+        let nodes = self.initial_node_count(&dir)?;
+        let plan = DevClusterPlan::new(nodes, rf, base_port, self.mesh_base_port, &dir)?;
 
         let count = plan.member_count()?;
         if self.rf.is_some_and(|rf| usize::from(rf) > count) {
@@ -158,12 +160,31 @@ impl Dev {
         Ok(plan)
     }
 
+    /// Returns how many nodes to plan. `--nodes` cannot shrink an existing cluster, because some
+    /// keys may be stored only on the omitted nodes.
+    fn initial_node_count(&self, dir: &Path) -> Result<u16, CliError> {
+        let Some(existing) = existing::initial_node_count(dir)? else {
+            return Ok(self.nodes.unwrap_or(DEFAULT_NODE_COUNT));
+        };
+
+        let requested = self.nodes.unwrap_or(existing);
+        if requested < existing {
+            output::print_note(&format!(
+                "a3: warning: --nodes {requested} has no effect, because {} already contains a \
+                 cluster; to remove a node, use a3 leave",
+                dir.display()
+            ));
+        }
+        Ok(requested.max(existing))
+    }
+
     fn run_cluster(self) -> Result<(), CliError> {
         let binary = crate::system::binary_path()
             .map_err(|e| CliError::Failed(format!("cannot locate the a3 binary: {e}")))?;
         let lessons = self.lesson.iter().map(|file| lessons::lesson::read(file));
         let lessons = lessons.collect::<Result<_, _>>()?;
 
+        process::warn_if_bind_address_ignored();
         let plan = self.plan()?;
         let dir = plan.dir.clone();
         let cluster = DevCluster::new(binary, plan)?;
@@ -240,7 +261,8 @@ impl Dev {
         } else if workspace.temporary {
             remove_unless_in_use(cluster, dir)
         } else {
-            output::print_line(&format!("stopped; kept {}", dir.display()))
+            output::announce(&format!("stopped; kept {}", dir.display()));
+            Ok(())
         }
     }
 
@@ -316,6 +338,10 @@ async fn wait_ready(running: &mut RunningCluster, require_connected: bool) -> Re
     for node in nodes {
         loop {
             running.cluster.check_started()?;
+            if running.cluster.has_left(node.number) {
+                break;
+            }
+
             running.sync_state()?;
             let Err(error) =
                 wait::check_ready_and_connected(&client, &node.http_host(), &peers).await
@@ -323,6 +349,7 @@ async fn wait_ready(running: &mut RunningCluster, require_connected: bool) -> Re
                 break;
             };
 
+            wait::explain_long_wait(node.number, &error);
             if Instant::now() >= deadline {
                 let message = format!(
                     "{} is not ready after {} s: {error}",
@@ -384,13 +411,15 @@ fn create_private_dir(dir: &Path, may_exist: bool) -> Result<(), CliError> {
 fn remove_unless_in_use(cluster: &DevCluster, dir: &Path) -> Result<(), CliError> {
     let running = cluster.manually_started_nodes();
     if !running.is_empty() {
-        return output::print_line(&format!(
+        output::announce(&format!(
             "stopped; {} is still running, so {} was kept",
             running.join(", "),
             dir.display()
         ));
+        return Ok(());
     }
 
     std::fs::remove_dir_all(dir).map_err(|e| CliError::for_path(dir, e))?;
-    output::print_line(&format!("stopped; removed {}", dir.display()))
+    output::announce(&format!("stopped; removed {}", dir.display()));
+    Ok(())
 }

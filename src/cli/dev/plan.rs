@@ -87,6 +87,14 @@ fn reserve_free_port(sockets: &mut Vec<TcpSocket>) -> io::Result<u16> {
     Ok(port)
 }
 
+pub(super) fn node_data_dir(cluster_dir: &Path, number: u16) -> PathBuf {
+    cluster_dir.join(format!("node{number}"))
+}
+
+pub(super) fn node_log_path(cluster_dir: &Path, number: u16) -> PathBuf {
+    cluster_dir.join(format!("node{number}.log"))
+}
+
 /// The settings that persist between runs for a node that was added or stopped.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct SavedDevNode {
@@ -101,6 +109,20 @@ pub(super) struct SavedDevNode {
     /// Whether the node has left the cluster, in which case it would exit again if started.
     #[serde(default)]
     pub(super) left: bool,
+}
+
+/// Returns the nodes that an earlier run saved in `dir`.
+///
+/// # Errors
+/// Fails if the file cannot be read.
+pub(super) fn saved_nodes(dir: &Path) -> Result<Vec<SavedDevNode>, CliError> {
+    let path = dir.join(SAVED_NODES_FILE);
+    let text = match std::fs::read(&path) {
+        Ok(text) => text,
+        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        Err(e) => return Err(CliError::for_path(&path, e)),
+    };
+    serde_json::from_slice(&text).map_err(|e| CliError::for_path(&path, e))
 }
 
 /// The cluster-wide options, from which each node's settings are derived.
@@ -186,8 +208,8 @@ impl DevClusterPlan {
             http_port,
             mesh_port,
             _port_reservations: reserved.into(),
-            data_dir: self.dir.join(format!("node{number}")),
-            log_path: self.dir.join(format!("node{number}.log")),
+            data_dir: node_data_dir(&self.dir, number),
+            log_path: node_log_path(&self.dir, number),
         })
     }
 
@@ -265,23 +287,9 @@ impl DevClusterPlan {
         arguments
     }
 
-    /// Returns the nodes that an earlier run saved in this directory.
-    ///
-    /// # Errors
-    /// Fails if the file cannot be read.
-    pub(super) fn saved_nodes(&self) -> Result<Vec<SavedDevNode>, CliError> {
-        let path = self.dir.join(SAVED_NODES_FILE);
-        let text = match std::fs::read(&path) {
-            Ok(text) => text,
-            Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-            Err(e) => return Err(CliError::for_path(&path, e)),
-        };
-        serde_json::from_slice(&text).map_err(|e| CliError::for_path(&path, e))
-    }
-
     /// Returns the number of nodes, including any that were added in earlier runs.
     pub(super) fn member_count(&self) -> Result<usize, CliError> {
-        let saved = self.saved_nodes()?;
+        let saved = saved_nodes(&self.dir)?;
         let added = saved
             .iter()
             .filter(|saved| saved.node > self.initial_node_count && !saved.left)
@@ -382,7 +390,7 @@ mod tests {
     fn added_nodes_are_remembered() {
         let dir = tempfile::tempdir().unwrap();
         let plan = DevClusterPlan::new(3, 2, Some(8001), None, dir.path()).unwrap();
-        assert_eq!(plan.saved_nodes().unwrap(), []);
+        assert_eq!(saved_nodes(dir.path()).unwrap(), []);
 
         let added = |node| SavedDevNode {
             node,
@@ -391,10 +399,10 @@ mod tests {
             ..SavedDevNode::default()
         };
         plan.save(&[&added(4), &added(5)]).unwrap();
-        assert_eq!(plan.saved_nodes().unwrap(), [added(4), added(5)]);
+        assert_eq!(saved_nodes(dir.path()).unwrap(), [added(4), added(5)]);
 
         std::fs::write(dir.path().join(SAVED_NODES_FILE), "{").unwrap();
-        assert!(matches!(plan.saved_nodes(), Err(CliError::Failed(_))));
+        assert!(matches!(saved_nodes(dir.path()), Err(CliError::Failed(_))));
     }
 
     #[test]

@@ -12,11 +12,14 @@ use std::process::{ExitStatus, Stdio};
 
 use bytes::{Buf as _, Bytes};
 use rustix::fs::{OFlags, fcntl_setfl};
+use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::{Child, Command};
 
-use super::super::CliError;
+use super::super::{CliError, output};
 use super::logs::tail;
+use crate::cli::dev_control::state::leave_marker_path;
+use crate::config::is_loopback;
 
 /// The number of log lines that are shown when a node fails.
 const TAIL_LINES: usize = 20;
@@ -37,6 +40,21 @@ const EXCLUDED_SETTINGS: &[&str] = &[
     "REJOIN",
     "CLUSTER_SIZE",
 ];
+
+/// Warns a user who expects the nodes to be reachable from the network. They never are, because
+/// anyone who can reach them can inject faults.
+pub(super) fn warn_if_bind_address_ignored() {
+    let is_public = |name: &&str| {
+        std::env::var(name).is_ok_and(|address| !address.is_empty() && !is_loopback(&address))
+    };
+    let Some(name) = ["HTTP_BIND_ADDR", "BIND_ADDR"].into_iter().find(is_public) else { return };
+
+    output::print_note(&format!(
+        "a3: warning: {name} has no effect, because a3 dev listens only on 127.0.0.1. Forward its \
+         ports with ssh -L or your editor, or start the container with --network host. To serve \
+         other machines, use a3 serve"
+    ));
+}
 
 fn set_environment(command: &mut Command, node_count: usize) {
     for name in EXCLUDED_SETTINGS {
@@ -119,6 +137,12 @@ impl DevProcess {
         self.signal(Signal::CONT);
     }
 
+    /// Returns whether the process exited because its node has left the cluster in `dir`, and
+    /// removes the file that says so.
+    pub(super) fn take_leave_marker(&self, dir: &Path) -> bool {
+        std::fs::remove_file(leave_marker_path(dir, self.pid)).is_ok()
+    }
+
     fn signal(&self, signal: Signal) {
         if let Some(pid) = pid_of(self.pid) {
             // The process may already have exited.
@@ -177,7 +201,20 @@ pub(super) fn exit_text(status: ExitStatus) -> String {
 /// Builds an error that shows `message` followed by the tail of a node's log.
 pub(super) fn error_with_log(message: &str, log: &Path) -> CliError {
     let tail = tail(log, TAIL_LINES).join("\n  ");
-    CliError::Failed(format!("{message}\n  {tail}\n  (last lines of {})", log.display()))
+    with_thread_limit_advice(format!("{message}\n  {tail}\n  (last lines of {})", log.display()))
+}
+
+/// Builds the error for a node that did not start. The system reports a thread limit only as
+/// "Resource temporarily unavailable", and any part of a node may be the one that hits it.
+pub(super) fn with_thread_limit_advice(mut message: String) -> CliError {
+    if message.contains(&Errno::AGAIN.to_string()) {
+        message.push_str(
+            "\n  You have probably reached your limit on processes and threads. Raise it \
+             (ulimit -u, or a container's --pids-limit), set TOKIO_WORKER_THREADS=1, or use fewer \
+             nodes",
+        );
+    }
+    CliError::Failed(message)
 }
 
 pub(super) fn pid_of(id: u32) -> Option<Pid> {
@@ -245,5 +282,13 @@ mod tests {
         let lines: Vec<&[u8]> = received.split_inclusive(|byte| *byte == b'\n').collect();
         assert!(lines.len() < 9);
         assert!(lines.iter().all(|bytes| *bytes == line(bytes[0])));
+    }
+
+    #[test]
+    fn thread_limit_is_named_only_if_it_may_be_the_cause() {
+        let message = |errno| with_thread_limit_advice(io::Error::from(errno).to_string());
+
+        assert!(message(Errno::AGAIN).to_string().contains("ulimit -u"));
+        assert!(!message(Errno::NOSPC).to_string().contains("ulimit -u"));
     }
 }

@@ -195,7 +195,7 @@ impl RunningCluster {
             let effect = ControlRequest::TakeDrop { node }.describe_effect();
             self.add_to_history(&effect);
             self.send_state(true)?;
-            output::print_line(&effect)?;
+            output::announce(&effect);
         }
         Ok(was_pending)
     }
@@ -279,7 +279,8 @@ impl RunningCluster {
             },
         }
 
-        output::print_line(&request.describe_effect())
+        output::announce(&request.describe_effect());
+        Ok(())
     }
 
     fn heal(

@@ -3,14 +3,16 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
+use std::sync::Once;
 use std::time::Duration;
 
+use a3_node::topology::consensus::DEAD_MEMBER_TIMEOUT;
 use a3_types::{DiskFault, NodeNum};
 use tokio::time::{Instant, sleep};
 
-use super::super::CliError;
 use super::super::client::{Client, Host, fetch, with_timeout};
 use super::super::cluster::health::check_ready;
+use super::super::{CliError, output};
 use super::cluster::POLL_INTERVAL;
 use crate::cli::dev_control::request::ControlRequest;
 use crate::cli::dev_control::socket::request_state;
@@ -20,6 +22,24 @@ use crate::rest::states::GossipState;
 
 /// How long a node may take to respond to a single check.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+/// The words in a readiness report that mean that the node is waiting to replace a member.
+const REPLACEMENT_STATUS: &str = "waits for the place of another instance";
+
+/// Tells the user if `error` shows that a node will not be ready for a long time. Callers poll, so
+/// the note is printed only once.
+pub(super) fn explain_long_wait(node: u16, error: &CliError) {
+    static NOTE: Once = Once::new();
+    if !error.to_string().contains(REPLACEMENT_STATUS) {
+        return;
+    }
+
+    let note = format!(
+        "n{node} has lost its data. Once the previous n{node} has been down for {} s, the new one \
+         will take its place and fetch its keys from the other nodes",
+        DEAD_MEMBER_TIMEOUT.as_secs()
+    );
+    NOTE.call_once(|| output::print_note(&note));
+}
 
 /// Checks that the node at `host` is ready and can reach all of `nodes`.
 pub(super) async fn check_ready_and_connected(
@@ -85,7 +105,10 @@ impl WaitCondition {
                     Ok(()) => {
                         passed.insert((row.node, subject));
                     }
-                    Err(error) => failure = Some(format!("n{}: {error}", row.node)),
+                    Err(error) => {
+                        explain_long_wait(row.node, &error);
+                        failure = Some(format!("n{}: {error}", row.node));
+                    }
                 }
             }
 

@@ -11,6 +11,9 @@ use crate::cli::client::host::DEFAULT_ADDRESS;
 use crate::cli::dev_control::socket::{DIR_VARIABLE, is_discoverable};
 use crate::cli::output::terminal::wrap_for;
 
+/// The most addresses to suggest for `A3_HOST`. Three allow for failover and still fit on a line.
+const SUGGESTED_HOSTS_MAX: usize = 3;
+
 /// The directory and credential files that belong to a cluster.
 pub(super) struct DevWorkspace<'a> {
     pub(super) dir: &'a Path,
@@ -28,6 +31,10 @@ pub(super) fn welcome_text(cluster: &DevCluster, workspace: &DevWorkspace<'_>) -
     }
 
     let wrap = |text: String| wrap_for(&text, std::io::stdout());
+    if !has_default_address(cluster) {
+        paragraphs
+            .push("The docs use ports 8001 and up. Replace them with the ports above.".into());
+    }
     if let Some(files) = &workspace.security {
         paragraphs
             .push(wrap(format!("The console's access token is in {}", files.token.display())));
@@ -54,12 +61,23 @@ fn other_terminal_instructions(cluster: &DevCluster, dir: &Path) -> String {
     if !is_discoverable(dir) {
         commands.push(format!("export {DIR_VARIABLE}={}", quoted_path(dir)));
     }
+    if !has_default_address(cluster) {
+        let nodes = cluster.running_nodes().take(SUGGESTED_HOSTS_MAX);
+        let hosts: Vec<_> = nodes.map(|(node, _)| node.http_host().to_string()).collect();
+        commands.push(format!("export A3_HOST={}", hosts.join(",")));
+    }
 
     if commands.is_empty() {
         "Try these in another terminal:".to_owned()
     } else {
         format!("In another terminal, begin with:\n  {}", commands.join("\n  "))
     }
+}
+
+/// Whether clients reach this cluster without being given an address. If not, they may reach
+/// another user's cluster instead.
+fn has_default_address(cluster: &DevCluster) -> bool {
+    cluster.node_rows().iter().any(|row| row.http_address == DEFAULT_ADDRESS)
 }
 
 /// Returns the table of things to try.

@@ -8,6 +8,8 @@
 //!   to start or stop polls the state.
 //! - Requests are handled one at a time and are limited to [`REQUEST_BYTES_MAX`]. A client that
 //!   takes longer than [`IO_TIMEOUT`] to send one is disconnected.
+//! - A request is discarded if its client has stopped waiting, so a command that timed out while
+//!   `a3 dev` was suspended does not take effect later.
 
 use std::fs::Permissions;
 use std::io;
@@ -16,6 +18,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use a3_ports::Entropy as _;
+use rustix::io::Errno;
+use rustix::net::{RecvFlags, recv};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -43,6 +47,8 @@ pub(in crate::cli) const REPLY_BYTES_MAX: u64 = 16 << 20;
 /// The time allowed for sending or receiving one line.
 const IO_TIMEOUT: Duration = Duration::from_secs(10);
 const LISTEN_BACKLOG: u32 = 128;
+const NO_REPLY_REASON: &str = "no reply. If you suspended it with Ctrl-Z, run fg in its terminal. \
+    Otherwise, its nodes may still be starting";
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -90,7 +96,14 @@ impl Socket {
     async fn is_listening(&self) -> bool {
         let is_socket =
             self.path.symlink_metadata().is_ok_and(|metadata| metadata.file_type().is_socket());
-        is_socket && UnixStream::connect(&self.path).await.is_ok()
+        if !is_socket {
+            return false;
+        }
+
+        match UnixStream::connect(&self.path).await {
+            Ok(_) => true,
+            Err(error) => is_backlog_full(&error),
+        }
     }
 
     /// Listens on the socket, replacing any stale socket file.
@@ -101,10 +114,31 @@ impl Socket {
         }
 
         let socket = UnixSocket::new_stream()?;
-        socket.bind(&self.path)?;
+        socket.bind(&self.path).map_err(explain_bind_error)?;
         std::fs::set_permissions(&self.path, Permissions::from_mode(0o600))?;
         socket.listen(LISTEN_BACKLOG)
     }
+}
+
+/// Whether a connection failed because the listener exists but has stopped accepting.
+fn is_backlog_full(error: &io::Error) -> bool {
+    error.kind() == io::ErrorKind::WouldBlock
+}
+
+/// Adds advice to the errors that file systems without sockets return, such as sshfs and FAT.
+fn explain_bind_error(error: io::Error) -> io::Error {
+    match Errno::from_io_error(&error) {
+        Some(Errno::PERM | Errno::OPNOTSUPP | Errno::NOSYS) => io::Error::other(format!(
+            "{error}; this file system does not seem to support Unix sockets, so choose a --dir on \
+             a local disk"
+        )),
+        _ => error,
+    }
+}
+
+/// Whether the other side has closed the connection.
+fn is_closed(stream: &UnixStream) -> bool {
+    matches!(recv(stream, &mut [0; 1], RecvFlags::PEEK | RecvFlags::DONTWAIT), Ok((0, _)))
 }
 
 /// The server side of the control socket.
@@ -140,6 +174,7 @@ impl ControlListener {
             let (mut stream, _) = self.listener.accept().await?;
             let reason = match timeout(IO_TIMEOUT, read_line(&mut stream, REQUEST_BYTES_MAX)).await
             {
+                Ok(Ok(_)) if is_closed(&stream) => continue,
                 Ok(Ok(line)) => match serde_json::from_slice(&line) {
                     Ok(request) => return Ok((request, stream)),
                     Err(e) => e.to_string(),
@@ -185,8 +220,14 @@ pub(in crate::cli) async fn send_request<T: DeserializeOwned>(
 ) -> Result<T, CliError> {
     let not_running =
         |e| CliError::Unavailable(format!("a3 dev is not running in {}: {e}", dir.display()));
+    let no_reply =
+        |reason: String| CliError::Unavailable(format!("a3 dev in {}: {reason}", dir.display()));
+
     let socket = Socket::in_dir(dir).map_err(not_running)?;
-    let mut stream = UnixStream::connect(&socket.path).await.map_err(not_running)?;
+    let mut stream = match UnixStream::connect(&socket.path).await {
+        Err(error) if is_backlog_full(&error) => return Err(no_reply(NO_REPLY_REASON.into())),
+        result => result.map_err(not_running)?,
+    };
     // Remove the symlink now, so that Ctrl-C during the wait cannot leave it behind.
     drop(socket);
 
@@ -196,10 +237,8 @@ pub(in crate::cli) async fn send_request<T: DeserializeOwned>(
         stream.write_all(&text).await?;
         read_line(&mut stream, REPLY_BYTES_MAX).await
     };
-    let no_reply =
-        |reason: String| CliError::Unavailable(format!("a3 dev in {}: {reason}", dir.display()));
     let reply = timeout(IO_TIMEOUT * 2, exchange).await;
-    let line = reply.map_err(|_| no_reply("no reply; its nodes may still be starting".into()))?;
+    let line = reply.map_err(|_| no_reply(NO_REPLY_REASON.into()))?;
     let line = line.map_err(|e| no_reply(e.to_string()))?;
 
     match serde_json::from_slice(&line).map_err(|e| no_reply(e.to_string()))? {
@@ -255,7 +294,7 @@ pub(in crate::cli) async fn find_cluster_dir() -> Result<PathBuf, CliError> {
 }
 
 /// Returns the directories under `temp_dir` in which this user is running a cluster.
-async fn running_clusters(temp_dir: &Path) -> Result<Vec<PathBuf>, CliError> {
+pub(in crate::cli) async fn running_clusters(temp_dir: &Path) -> Result<Vec<PathBuf>, CliError> {
     let entries = std::fs::read_dir(temp_dir).map_err(|e| CliError::for_path(temp_dir, e))?;
     let user = rustix::process::geteuid().as_raw();
 
@@ -374,5 +413,26 @@ mod tests {
 
         drop(control);
         assert!(!dir.path().join(SOCKET_FILE).exists());
+    }
+
+    #[tokio::test]
+    async fn request_that_timed_out_advises_fg_and_is_never_executed() {
+        let dir = tempfile::tempdir().unwrap();
+        let control = ControlListener::listen(dir.path()).await.unwrap();
+
+        tokio::time::pause();
+        let error = request_state(dir.path(), &ControlRequest::Kill { node: 2 }).await.unwrap_err();
+        tokio::time::resume();
+        assert!(error.to_string().contains("run fg"), "{error}");
+
+        let (received, _) =
+            tokio::join!(serve(&control), request_state(dir.path(), &ControlRequest::Ls));
+        assert_eq!(received, ControlRequest::Ls);
+    }
+
+    #[test]
+    fn file_system_is_blamed_only_if_it_lacks_sockets() {
+        assert!(explain_bind_error(Errno::PERM.into()).to_string().contains("local disk"));
+        assert!(!explain_bind_error(Errno::ACCESS.into()).to_string().contains("local disk"));
     }
 }

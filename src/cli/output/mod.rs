@@ -5,6 +5,7 @@ pub(super) mod part_file;
 pub(super) mod terminal;
 pub(in crate::cli) mod transfer;
 
+use std::ffi::OsString;
 use std::io::{self, BufRead as _, IsTerminal as _, Write as _};
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -90,6 +91,19 @@ impl Output {
     }
 }
 
+/// Looks for `-o json` on the command line, for code that has no parsed arguments. This lets even
+/// usage errors be JSON.
+pub(super) fn is_json_requested() -> bool {
+    let arguments: Vec<OsString> =
+        std::env::args_os().skip(1).take_while(|argument| argument != "--").collect();
+    let is_any_of = |argument: &OsString, names: &[&str]| names.iter().any(|name| argument == name);
+
+    arguments.iter().any(|argument| is_any_of(argument, &["-ojson", "-o=json", "--output=json"]))
+        || arguments
+            .windows(2)
+            .any(|pair| is_any_of(&pair[0], &["-o", "--output"]) && pair[1] == "json")
+}
+
 /// Writes raw bytes to stdout. A closed pipe is not an error.
 pub(super) fn write(bytes: &[u8]) -> Result<(), CliError> {
     write_unless_closed(bytes).map(drop)
@@ -113,6 +127,17 @@ pub(super) fn print_line(text: &str) -> Result<(), CliError> {
 /// Prints text to stdout without wrapping it, for JSON or for commands that the user may copy.
 pub(super) fn print_verbatim(text: &str) -> Result<(), CliError> {
     write(format!("{text}\n").as_bytes())
+}
+
+/// Reports an event on stdout. Unlike [`print_line`], this cannot fail, because a process in the
+/// background has to keep working after its terminal is gone.
+pub(super) fn announce(text: &str) {
+    let _ = print_line(text);
+}
+
+/// Like [`announce`], but does not wrap the text.
+pub(super) fn announce_verbatim(text: &str) {
+    let _ = print_verbatim(text);
 }
 
 /// Prints text to stderr. On a terminal, long lines are word-wrapped.

@@ -8,8 +8,8 @@ use a3_types::{ClusterId, NodeNum};
 use super::migrations::{self, MigrationError};
 use crate::database::batch_error::is_damage_or_bad_schema;
 
-/// Why a store could not be opened. The data directory is unchanged unless the error is `Io` or
-/// `Sqlite`.
+/// Why a store could not be opened. The data directory is unchanged unless the error is `Io`,
+/// `Sqlite` or `Threads`.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     #[error(
@@ -49,6 +49,8 @@ pub enum OpenError {
     Sqlite { path: PathBuf, reason: String },
     #[error("{} cannot be used: {source}", path.display())]
     Io { path: PathBuf, source: io::Error },
+    #[error("cannot start the storage threads: {0}; check the thread limit (ulimit -u)")]
+    Threads(io::Error),
 }
 
 impl OpenError {

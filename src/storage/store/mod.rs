@@ -154,7 +154,10 @@ impl SqliteStore {
 
         let threads = store
             .start_threads(engine, conns, pool_thread, dir, options.watermarks)
-            .map_err(io_error)?;
+            .map_err(|error| match error.kind() {
+                io::ErrorKind::WouldBlock => OpenError::Threads(error),
+                _ => io_error(error),
+            })?;
         *store.threads.lock() = Some(threads);
         Ok(Arc::new(store))
     }
