@@ -9,7 +9,6 @@ use std::path::PathBuf;
 use std::process::ExitStatus;
 use std::time::Duration;
 
-use a3_node::topology::consensus::DEAD_MEMBER_TIMEOUT;
 use a3_timeline::recording::Collector;
 use a3_types::NodeNum;
 use a3_types::limits::{MEMBERS_MAX, WEIGHT_MAX, ZONE_BYTES_MAX};
@@ -25,10 +24,8 @@ use crate::cli::dev_control::state::{
 };
 use crate::system::StopSignals;
 
-/// How long to wait, in total, for all nodes to become ready. A node that has lost its data spends
-/// the first part of this time waiting to replace its previous instance.
-pub(super) const READY_TIMEOUT: Duration =
-    DEAD_MEMBER_TIMEOUT.saturating_add(Duration::from_secs(60));
+/// How long to wait, in total, for all nodes to become ready.
+pub(super) const READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a node may take to stop.
 pub(super) const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often the state of the nodes is checked.

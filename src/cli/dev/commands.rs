@@ -23,7 +23,7 @@ use super::load::table::render;
 use super::logs::LogsArgs;
 use super::process::error_with_log;
 use super::timeline::TimelineArgs;
-use super::wait::{WaitCondition, explain_long_wait};
+use super::wait::{WaitCondition, WaitDeadline};
 use crate::cli::client::credentials::use_dev_cluster;
 use crate::cli::dev_control::request::{ControlRequest, FaultKind};
 use crate::cli::dev_control::socket::{find_cluster_dir, request_state};
@@ -545,22 +545,22 @@ async fn wait_ready(dir: &Path, row: &DevNodeRow) -> Result<(), CliError> {
     let node = row.node;
     output::print_note(&format!("starting n{node}; its log is {}", row.log_path.display()));
 
-    let deadline = Instant::now() + READY_TIMEOUT;
+    let mut deadline = WaitDeadline::after(READY_TIMEOUT);
     loop {
         let Err(error) = check_ready(&client, &host, Duration::from_secs(1)).await else {
             return Ok(());
         };
-        explain_long_wait(node, &error);
+        deadline.extend_for_replacement(node, &error);
 
         let current = fetch_row(dir, node).await?;
         if current.pid != row.pid {
             let message = format!("n{node} {} before it was ready", current.state);
             return Err(error_with_log(&message, &current.log_path));
         }
-        if Instant::now() >= deadline {
+        if deadline.has_passed() {
             let message = format!(
                 "n{node} is running, but not ready after {} s: {error}",
-                READY_TIMEOUT.as_secs()
+                deadline.timeout.as_secs()
             );
             return Err(error_with_log(&message, &current.log_path));
         }

@@ -48,6 +48,7 @@ use process::error_with_log;
 use running::RunningCluster;
 use secure::DevSecurity;
 pub(super) use timeline::TimelineFormat;
+use wait::WaitDeadline;
 use welcome::{DevWorkspace, welcome_text};
 
 const TWO_COPIES_WARNING: &str = "\
@@ -327,7 +328,7 @@ async fn print_welcome(
 /// Fails if a node exits or is not ready in time. The error includes the tail of its log.
 async fn wait_ready(running: &mut RunningCluster, require_connected: bool) -> Result<(), CliError> {
     let client = Client::new();
-    let deadline = Instant::now() + READY_TIMEOUT;
+    let mut deadline = WaitDeadline::after(READY_TIMEOUT);
     let nodes: Vec<DevNodePlan> =
         running.cluster.running_nodes().map(|(node, _)| node.clone()).collect();
     let mut peers = Vec::new();
@@ -349,12 +350,12 @@ async fn wait_ready(running: &mut RunningCluster, require_connected: bool) -> Re
                 break;
             };
 
-            wait::explain_long_wait(node.number, &error);
-            if Instant::now() >= deadline {
+            deadline.extend_for_replacement(node.number, &error);
+            if deadline.has_passed() {
                 let message = format!(
                     "{} is not ready after {} s: {error}",
                     node.name,
-                    READY_TIMEOUT.as_secs()
+                    deadline.timeout.as_secs()
                 );
                 return Err(error_with_log(&message, &node.log_path));
             }

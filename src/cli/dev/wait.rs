@@ -3,7 +3,6 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::sync::Once;
 use std::time::Duration;
 
 use a3_node::topology::consensus::DEAD_MEMBER_TIMEOUT;
@@ -24,21 +23,38 @@ use crate::rest::states::GossipState;
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// The words in a readiness report that mean that the node is waiting to replace a member.
 const REPLACEMENT_STATUS: &str = "waits for the place of another instance";
+/// How long a node that has lost its data may take to replace its previous instance and rebuild.
+const REPLACEMENT_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Tells the user if `error` shows that a node will not be ready for a long time. Callers poll, so
-/// the note is printed only once.
-pub(super) fn explain_long_wait(node: u16, error: &CliError) {
-    static NOTE: Once = Once::new();
-    if !error.to_string().contains(REPLACEMENT_STATUS) {
-        return;
+/// The time limit for a wait, which is extended if a node turns out to have lost its data.
+pub(super) struct WaitDeadline {
+    started_at: Instant,
+    pub(super) timeout: Duration,
+}
+
+impl WaitDeadline {
+    pub(super) fn after(timeout: Duration) -> Self {
+        Self { started_at: Instant::now(), timeout }
     }
 
-    let note = format!(
-        "n{node} has lost its data. Once the previous n{node} has been down for {} s, the new one \
-         will take its place and fetch its keys from the other nodes",
-        DEAD_MEMBER_TIMEOUT.as_secs()
-    );
-    NOTE.call_once(|| output::print_note(&note));
+    pub(super) fn has_passed(&self) -> bool {
+        self.started_at.elapsed() >= self.timeout
+    }
+
+    /// Allows more time, and tells the user why, if `error` shows that the node is waiting to
+    /// replace its previous instance.
+    pub(super) fn extend_for_replacement(&mut self, node: u16, error: &CliError) {
+        if self.timeout >= REPLACEMENT_TIMEOUT || !error.to_string().contains(REPLACEMENT_STATUS) {
+            return;
+        }
+
+        self.timeout = REPLACEMENT_TIMEOUT;
+        output::print_note(&format!(
+            "n{node} has lost its data. Once the previous n{node} has been down for {} s, the new \
+             one will take its place and fetch its keys from the other nodes",
+            DEAD_MEMBER_TIMEOUT.as_secs()
+        ));
+    }
 }
 
 /// Checks that the node at `host` is ready and can reach all of `nodes`.
@@ -83,7 +99,7 @@ impl WaitCondition {
     /// failing check.
     pub(super) async fn wait(self, dir: &Path, timeout: Duration) -> Result<DevState, CliError> {
         let client = Client::new();
-        let deadline = Instant::now() + timeout;
+        let mut deadline = WaitDeadline::after(timeout);
         let mut passed = BTreeSet::new();
 
         loop {
@@ -106,15 +122,15 @@ impl WaitCondition {
                         passed.insert((row.node, subject));
                     }
                     Err(error) => {
-                        explain_long_wait(row.node, &error);
+                        deadline.extend_for_replacement(row.node, &error);
                         failure = Some(format!("n{}: {error}", row.node));
                     }
                 }
             }
 
             let Some(failure) = failure else { return Ok(state) };
-            if Instant::now() >= deadline {
-                let seconds = timeout.as_secs();
+            if deadline.has_passed() {
+                let seconds = deadline.timeout.as_secs();
                 return Err(CliError::Unavailable(format!("after {seconds} s, {failure}")));
             }
             sleep(POLL_INTERVAL).await;

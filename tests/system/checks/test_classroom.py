@@ -11,7 +11,7 @@ from cluster import Failed, check, program, run, spawn, wait_until
 from faults.network import Network
 
 # The number of seconds to wait for a cluster. It allows for a node that has to replace its previous instance.
-DEADLINE = 300
+DEADLINE = 600
 
 
 @contextlib.contextmanager
