@@ -170,6 +170,7 @@ export interface StepRun {
   running: boolean;
   result: { passed: boolean; commands: CommandRun[]; verdict: string | null } | null;
   since_ms: number | null;
+  renamed: Lesson | null;
   error: string | null;
 }
 

@@ -93,6 +93,7 @@ async function fetchMissing() {
   else {
     if (run !== at.run || lesson !== at.lesson || (run && JSON.stringify(body) === JSON.stringify(latest))) return;
     if (body?.lesson === lesson) attempt.since = body.since_ms ?? undefined;
+    if (body?.renamed) lessons[body.lesson - 1] = body.renamed;
     // Each `a3 dev` counts its runs from 1.
     const isOurs = body?.run === run && body.lesson === lesson && body.step === step;
     latest = isOurs ? body : run ? { run, error: "The result of this step is no longer available." } : {};
@@ -189,7 +190,7 @@ function slide(lesson, run) {
     question && el("div", { class: "guess", role: "group", "aria-label": "Your guess" }, el("h3", {}, ...marked(question.text)), ...question.options.map(option)),
     el("pre", { class: "value terminal", tabindex: 0 }, ...transcript(step, started())),
     el("div", { class: "result", role: "status" },
-      run && !passed && el("p", { class: "hint" }, run.error ?? `The lesson expected "${run.result.commands.at(-1).missing}". Has a fault or another client changed the cluster?`),
+      run && !passed && el("p", { class: "hint" }, run.error ?? `The lesson expected "${run.result.commands.at(-1).missing}". ${run.result.verdict ?? "Has a fault or another client changed the cluster?"}`),
       passed && question && el("p", { class: "verdict" }, ...(at.guess === question.answer ? [state("ok", "You guessed right.")] : [state("warn", "Not quite."), " The right answer is “", ...marked(question.options[question.answer]), "”."])),
       ...(passed ? paragraphs(`${step.why}\n\n${isLast ? lesson.end : ""}`) : [])),
     el("div", { class: "row" }, button(label, action, { class: "primary", disabled: !action || mustGuess }),

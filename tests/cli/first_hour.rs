@@ -138,6 +138,32 @@ fn result_of_a_step_stays_on_the_screen_beside_its_explanation() {
 }
 
 #[test]
+fn prompt_has_history_and_editing_and_a_signal_restores_the_terminal() {
+    const UP: &str = "\x1b[A";
+    const LEFT: &str = "\x1b[D";
+
+    let home = tempfile::tempdir().unwrap();
+    std::fs::write(home.path().join("week 1.md"), "# Mine\n    $ true\n").unwrap();
+    let line = format!("env TERM=xterm a3 learn 'week 1.md' --base-port {}", free_ports());
+    let mut learner = Terminal::start(home.path(), &line);
+
+    // Both lines arrive at once, as they do in a paste.
+    learner.until("Press Enter to run it >");
+    learner.press(&format!("expr 100 + 13\r{UP}{LEFT}2\r"));
+    learner.until("\n113\n");
+    learner.until("\n223\n");
+
+    learner.until("Press Enter to run it >");
+    assert!(!learner.is_in_normal_mode());
+    learner.press_ctrl_c();
+    let (code, text) = learner.exit();
+
+    assert_eq!(code, 0, "{text}");
+    assert!(learner.is_in_normal_mode());
+    assert!(text.ends_with("To continue, run: a3 learn 'week 1.md'\n"), "{text}");
+}
+
+#[test]
 fn output_of_commands_fits_the_terminal() {
     let home = tempfile::tempdir().unwrap();
     let (dev, _) = dev(home.path(), "");

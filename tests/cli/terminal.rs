@@ -12,7 +12,7 @@ use rustix::fs::{Mode, OFlags};
 use rustix::io::{FdFlags, fcntl_setfd};
 use rustix::process::{Pid, Signal, kill_process};
 use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
-use rustix::termios::{Winsize, tcsetwinsize};
+use rustix::termios::{LocalModes, Winsize, tcgetattr, tcsetwinsize};
 
 use crate::waiting::WAIT_TIMEOUT;
 
@@ -103,6 +103,16 @@ impl Terminal {
         let rows: Vec<&str> = text.lines().collect();
         writeln!(self.keyboard, "{line}").unwrap();
         rows[rows.len().saturating_sub(ROWS.into())..].join("\n")
+    }
+
+    pub(super) fn press(&mut self, keys: &str) {
+        self.keyboard.write_all(keys.as_bytes()).unwrap();
+    }
+
+    /// Whether the terminal echoes and collects lines, as a shell expects to find it.
+    pub(super) fn is_in_normal_mode(&self) -> bool {
+        let modes = tcgetattr(&self.keyboard).unwrap().local_modes;
+        modes.contains(LocalModes::ECHO | LocalModes::ICANON)
     }
 
     pub(super) fn press_ctrl_c(&self) {

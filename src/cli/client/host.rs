@@ -17,6 +17,10 @@ use crate::cli::dev_control::socket::dir_from_env;
 pub(in crate::cli) const HTTPS_PREFIX: &str = "https://";
 /// The address to use when `--host` is not given.
 pub(in crate::cli) const DEFAULT_ADDRESS: &str = "127.0.0.1:8001";
+/// The host names with which a command reaches a node of `a3 dev`.
+pub(in crate::cli) const LOCAL_NAMES: [&str; 3] = ["localhost", "127.0.0.1", "0.0.0.0"];
+/// Redirects local ports in the shell of a lesson, in the form `8001=9001,8002=9002`.
+pub(in crate::cli) const LESSON_PORTS_VARIABLE: &str = "A3_LESSON_PORTS";
 const INVALID_ADDRESS: &str = "must be host:port, a URL, a port such as 8002, or a node such as n2";
 
 /// The nodes that a command sends its requests to: one address, or several that are tried in turn.
@@ -171,7 +175,19 @@ fn parse_url(text: &str) -> Result<String, String> {
         return Err("the port must be a number from 1 to 65535".into());
     };
 
+    let port = lesson_port(name, port).unwrap_or(port);
     Ok(format!("{scheme}{name}:{port}{}", uri.path().trim_end_matches('/')))
+}
+
+/// Returns the port to use instead of `port`, if this command runs in a lesson that redirects it.
+fn lesson_port(name: &str, port: u16) -> Option<u16> {
+    if !LOCAL_NAMES.iter().any(|local| name.eq_ignore_ascii_case(local)) {
+        return None;
+    }
+
+    let redirects = std::env::var(LESSON_PORTS_VARIABLE).ok()?;
+    let prefix = format!("{port}=");
+    redirects.split(',').find_map(|redirect| redirect.strip_prefix(&prefix)?.parse().ok())
 }
 
 /// Splits an address or a URL into the server and the path. The path may be empty.

@@ -145,7 +145,8 @@ impl Dev {
             None if self.for_command => socket::new_unlisted_dir(),
             None => self.for_parent.clone().unwrap_or_else(socket::new_discoverable_dir),
         };
-        let base_port = self.base_port.or((!self.for_command).then_some(DEFAULT_BASE_PORT));
+        let has_parent = self.for_parent.is_some() || self.for_command;
+        let base_port = self.base_port.or((!has_parent).then_some(DEFAULT_BASE_PORT));
         let expects_faults = self.load || self.chaos.is_some() || self.for_command;
         let rf =
             self.rf.unwrap_or(if expects_faults { DEFAULT_RF_WITH_FAULTS } else { DEFAULT_RF });

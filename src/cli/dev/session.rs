@@ -1,5 +1,6 @@
 //! Provides a cluster for another command, by attaching to a running `a3 dev` or starting one.
 
+use std::net::{Ipv4Addr, TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
@@ -7,18 +8,32 @@ use tokio::process::{Child, Command};
 use tokio::time::sleep;
 
 use super::super::CliError;
+use super::DEFAULT_BASE_PORT;
 use super::cluster::POLL_INTERVAL;
 use super::process::exit_text;
 use crate::cli::client::credentials::use_dev_cluster;
 use crate::cli::dev_control::request::ControlRequest;
 use crate::cli::dev_control::socket::{
-    dir_from_env, find_cluster_dir, new_discoverable_dir, request_state,
+    dir_from_env, find_cluster_dir, new_discoverable_dir, new_unlisted_dir, request_state,
 };
+
+/// How many of the default ports must be free: for three nodes, and for the two that lessons add.
+const DEFAULT_PORT_COUNT: u16 = 5;
+
+/// The options for a cluster that the session starts.
+pub(super) struct SessionOptions {
+    pub(super) base_port: Option<u16>,
+    pub(super) mesh_base_port: Option<u16>,
+    /// Whether commands in other terminals find the cluster without `--dir`.
+    pub(super) is_discoverable: bool,
+}
 
 pub(super) struct DevSession {
     pub(super) dir: PathBuf,
     /// The `a3 dev` process, if this session started it. It stops when its stdin closes.
     child: Option<Child>,
+    /// See [`claim_default_ports`].
+    _port_claim: Option<UdpSocket>,
 }
 
 impl DevSession {
@@ -26,7 +41,7 @@ impl DevSession {
     /// a new cluster if none is found.
     pub(super) async fn find_or_start(
         dir: Option<&Path>,
-        options: &[String],
+        options: &SessionOptions,
     ) -> Result<Self, CliError> {
         let dir = match dir.map(Path::to_owned).or_else(dir_from_env) {
             Some(dir) => dir,
@@ -38,16 +53,24 @@ impl DevSession {
 
         request_state(&dir, &ControlRequest::Ls).await?;
         use_dev_cluster(&dir);
-        Ok(Self { dir, child: None })
+        Ok(Self { dir, child: None, _port_claim: None })
     }
 
-    /// Starts a cluster with three replicas and waits until it is ready. `options` are passed to
-    /// `a3 dev`. The cluster stops when this process exits, and leaves no files behind.
-    pub(super) async fn start(options: &[String]) -> Result<Self, CliError> {
+    /// Starts a cluster with three replicas and waits until it is ready. The cluster stops when
+    /// this process exits, and leaves no files behind.
+    pub(super) async fn start(options: &SessionOptions) -> Result<Self, CliError> {
         let start_error = |e| CliError::Failed(format!("cannot start a3 dev: {e}"));
-        let dir = new_discoverable_dir();
+        let dir = if options.is_discoverable { new_discoverable_dir() } else { new_unlisted_dir() };
+
+        // Prefer the ports that all examples use. Without a base port, the nodes take free ones.
+        let port_claim = if options.base_port.is_none() { claim_default_ports() } else { None };
+        let base_port =
+            if port_claim.is_some() { Some(DEFAULT_BASE_PORT) } else { options.base_port };
+
         let mut command = Command::new(crate::system::binary_path().map_err(start_error)?);
-        command.args(["dev", "--rf", "3", "--for-parent"]).arg(&dir).args(options);
+        command.args(["dev", "--rf", "3", "--for-parent"]).arg(&dir);
+        command.args(base_port.map(|port| format!("--base-port={port}")));
+        command.args(options.mesh_base_port.map(|port| format!("--mesh-base-port={port}")));
         // Ctrl-C must reach only this process, which may still need the cluster.
         command.stdin(Stdio::piped()).stdout(Stdio::null()).process_group(0);
         let mut child = command.spawn().map_err(start_error)?;
@@ -61,7 +84,7 @@ impl DevSession {
         }
 
         use_dev_cluster(&dir);
-        Ok(Self { dir, child: Some(child) })
+        Ok(Self { dir, child: Some(child), _port_claim: port_claim })
     }
 
     /// Whether this session started the cluster.
@@ -69,11 +92,12 @@ impl DevSession {
         self.child.is_some()
     }
 
-    pub(super) async fn console_url(&self) -> Result<String, CliError> {
+    /// Returns the REST address of a node, preferably a running one.
+    pub(super) async fn address(&self) -> Result<String, CliError> {
         let state = request_state(&self.dir, &ControlRequest::Ls).await?;
         let row = state.running_nodes().next().or(state.nodes.first());
         let row = row.ok_or_else(|| CliError::Failed("the cluster has no nodes".into()))?;
-        Ok(format!("http://{}/", row.http_address))
+        Ok(row.http_address.clone())
     }
 
     /// Stops the cluster if this session started it, and waits for it to exit.
@@ -84,4 +108,14 @@ impl DevSession {
             let _ = child.wait().await;
         }
     }
+}
+
+/// Claims the default ports for as long as the returned socket is open, unless they are taken.
+///
+/// A port also looks free while its node is starting or has been killed. Sessions therefore use the
+/// UDP port with the same number as a lock, which works across users and is released on any exit.
+fn claim_default_ports() -> Option<UdpSocket> {
+    let claim = UdpSocket::bind((Ipv4Addr::LOCALHOST, DEFAULT_BASE_PORT)).ok()?;
+    let mut ports = DEFAULT_BASE_PORT..DEFAULT_BASE_PORT + DEFAULT_PORT_COUNT;
+    ports.all(|port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok()).then_some(claim)
 }

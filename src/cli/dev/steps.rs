@@ -12,7 +12,7 @@ use serde::Serialize;
 use tokio::sync::OwnedMutexGuard;
 
 use super::super::CliError;
-use crate::cli::dev::lessons::lesson::{Lesson, built_in};
+use crate::cli::dev::lessons::lesson::{Lesson, LessonStep, built_in};
 use crate::cli::dev::lessons::runner::{LessonRunner, StepResult};
 use crate::cli::dev_control::state::{SetupProgress, StepProgress};
 
@@ -27,6 +27,8 @@ pub(super) struct StepReport {
     error: Option<String>,
     /// When the lesson began, in Unix milliseconds. `None` if its first step has not run.
     since_ms: Option<u64>,
+    /// The lesson with the real names of nodes and addresses, for this step and the next.
+    renamed: Option<Lesson>,
 }
 
 pub(super) struct ConsoleSteps {
@@ -101,7 +103,8 @@ impl ConsoleSteps {
             _ => None,
         };
         let progress = StepProgress { run, lesson: number, step, running: true };
-        let mut report = StepReport { progress, result: None, error: None, since_ms };
+        let mut report =
+            StepReport { progress, result: None, error: None, since_ms, renamed: None };
         let last_report = Arc::clone(&self.last_report);
         *last_report.lock() = Some(report.clone());
 
@@ -137,12 +140,9 @@ async fn run_step(
         report.since_ms = Some(runner.shell.since_ms);
     }
 
-    let publish = |commands| {
-        let result = Some(StepResult { commands, ..StepResult::default() });
-        *last_report.lock() = Some(StepReport { result, ..report.clone() });
-    };
+    report.renamed = Some(runner.renaming().lesson(lesson));
     match (lesson.steps.get(report.progress.step), &lesson.challenge) {
-        (Some(step), _) => runner.run_step(&step.commands, publish).await,
+        (Some(step), _) => run_commands(runner, lesson, step, report, last_report).await,
         (None, Some(challenge)) if report.since_ms.is_some() => {
             let verdict = runner.evaluate_goal(lesson, challenge).await?;
             Ok(StepResult {
@@ -155,4 +155,30 @@ async fn run_step(
             Err(CliError::Failed("this challenge has not been started; run its first step".into()))
         }
     }
+}
+
+async fn run_commands(
+    runner: &mut LessonRunner,
+    lesson: &Lesson,
+    step: &LessonStep,
+    report: &mut StepReport,
+    last_report: &Mutex<Option<StepReport>>,
+) -> Result<StepResult, CliError> {
+    let publish = |commands| {
+        let result = Some(StepResult { commands, ..StepResult::default() });
+        *last_report.lock() = Some(StepReport { result, ..report.clone() });
+    };
+    let shown_step = runner.renaming().step(step);
+    let result = runner.run_step(&shown_step.commands, publish).await?;
+    if !result.passed {
+        return Ok(StepResult { verdict: runner.clock_advice(lesson).await, ..result });
+    }
+
+    // New names apply from the step's explanation onward.
+    runner.update_node_names(lesson, step).await?;
+    let renaming = runner.renaming();
+    let renamed = report.renamed.insert(renaming.lesson(lesson));
+    renamed.steps[report.progress.step] =
+        LessonStep { why: renaming.text(&step.why), ..shown_step };
+    Ok(result)
 }

@@ -1,29 +1,48 @@
 """`a3 learn --check` on real nodes: the built-in lessons, and the lesson files of a release."""
 
 import contextlib
+import ctypes
 import os
+import pathlib
 import random
+import select
+import socket
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from cluster import SETTINGS, adjacent_ports, program, run, say
+from cluster import SETTINGS, Skipped, adjacent_ports, debian, program, run, say
 from release import Release, since
 
 # Lessons mostly wait, so a few clusters run side by side. More would starve each other on two cores.
 LESSONS_PER_CLUSTER = 7
 # Some lessons add nodes.
 NODES_MAX = 8
+CLONE_NEWNET = 0x4000_0000
+LESSON_WITH_DEFAULT_PORTS = """# Default ports
+
+    $ a3 put color blue
+    > stored version
+    $ a3 get color --host 8002
+    > blue
+    $ for N in 1 2 3; do sh -c "curl -sS -m 20 localhost:800$N/kv/color"; done
+    > blueblueblue
+    $ python3 -c "import urllib.request as r; print(r.urlopen('http://127.0.0.1:8001/kv/color', timeout=20).read())"
+    > blue
+"""
 
 
-def check_in_one_cluster(lessons: list[str]) -> None:
+def learn(*arguments: str) -> str:
     environment = {name: value for name, value in os.environ.items() if name not in SETTINGS}
     # A test machine may be much busier than a learner's.
     environment["REQUEST_TIMEOUT"] = "10s"
+    return run(program(), "learn", *arguments, env=environment)
 
+
+def check_in_one_cluster(lessons: list[str]) -> None:
     with contextlib.ExitStack() as held:
         port = adjacent_ports(2 * NODES_MAX, held)
         ports = [f"--base-port={port}", f"--mesh-base-port={port + NODES_MAX}"]
-        output = run(program(), "learn", "--check", *lessons, *ports, env=environment)
+        output = learn("--check", *lessons, *ports)
     say(output)
 
     passed = [line for line in output.splitlines() if line.startswith("ok  ")]
@@ -47,6 +66,27 @@ def test_built_in() -> None:
     """Every built-in lesson and challenge passes on the first try."""
     listing = run(program(), "learn", "--list")
     check_in_random_order([line.split()[0] for line in listing.splitlines() if line.strip()])
+
+
+def test_ports(tmp_path: pathlib.Path) -> None:
+    """Lessons run while the default ports are taken, and never connect to their owner."""
+    debian("iproute2", "ip")
+    debian("curl", "curl")
+    if ctypes.CDLL(None).unshare(CLONE_NEWNET):
+        raise Skipped("this needs root, and namespaces")
+    run("ip", "link", "set", "lo", "up")
+    lesson = tmp_path / "lesson.md"
+    lesson.write_text(LESSON_WITH_DEFAULT_PORTS)
+
+    # Two learners start at the same moment, so both find the ports unused.
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(lambda _: learn("--check", str(lesson)), range(2)))
+
+    with contextlib.ExitStack() as held:
+        listeners = [held.enter_context(socket.create_server(("127.0.0.1", port))) for port in (8001, 8002, 8003)]
+        learn("--check", str(lesson))
+        contacted, _, _ = select.select(listeners, [], [], 0)
+        assert not contacted
 
 
 @pytest.mark.parametrize("release", since("0.5.0"), indirect=True)

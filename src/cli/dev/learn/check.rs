@@ -31,6 +31,9 @@ pub(super) async fn check(
             let reason = format!("{source}:{}: {}", failure.line_number, failure.reason);
             if !runner.was_unavailable || attempt == LESSON_ATTEMPTS_MAX {
                 output::print_line(&format!("FAILED  {heading}\n{transcript}"))?;
+                if let Some(advice) = runner.clock_advice(lesson).await {
+                    output::print_note(&advice);
+                }
                 return Err(CliError::Failed(reason));
             }
             output::print_note(&format!(
@@ -55,9 +58,11 @@ async fn run(
 ) -> Result<Option<FailedCheck>, CliError> {
     runner.begin_lesson().await?;
     for step in &lesson.steps {
-        if let Some(failure) = run_step(runner, &step.commands, transcript).await? {
+        let commands = runner.renaming().step(step).commands;
+        if let Some(failure) = run_step(runner, &commands, transcript).await? {
             return Ok(Some(failure));
         }
+        runner.update_node_names(lesson, step).await?;
     }
 
     let Some(challenge) = &lesson.challenge else { return Ok(None) };
@@ -68,7 +73,8 @@ async fn run(
         )));
     }
 
-    if let Some(failure) = run_step(runner, &challenge.solution, transcript).await? {
+    let solution = runner.renaming().challenge(challenge).solution;
+    if let Some(failure) = run_step(runner, &solution, transcript).await? {
         return Ok(Some(failure));
     }
     let verdict = runner.evaluate_goal(lesson, challenge).await?;

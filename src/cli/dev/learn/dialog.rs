@@ -4,10 +4,11 @@
 //! the result alone is longer than the screen.
 
 use std::cell::Cell;
-use std::io::{self, BufRead as _, IsTerminal as _, Read as _};
+use std::io::{self, IsTerminal as _};
 
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::Notify;
 
+use super::input::LearnerInput;
 use super::{ChosenLesson, disks};
 use crate::cli::dev::lessons::lesson::{
     Challenge, Lesson, LessonCommand, LessonQuestion, LessonStep,
@@ -19,10 +20,10 @@ use crate::cli::reference::glossary::normalize;
 use crate::cli::reference::markup::{Markup, Screen, spans_of_kind};
 use crate::cli::{CliError, output};
 
-/// The maximum length of a line that the learner types, in bytes.
-const INPUT_BYTES_MAX: u64 = 64 << 10;
 /// The height of a prompt, including the blank line above it.
 const PROMPT_ROWS: usize = 2;
+const USUAL_FAILURE_CAUSES: &str =
+    "A command you typed may have changed the cluster, or the machine may be overloaded.";
 const HELP: &str = "At each prompt you can also type a command of your own, such as `a3 status`. \
     `a3 explain WORD` explains any word. `again` repeats the lesson, `next` skips it, and `quit` \
     ends the lessons.";
@@ -71,6 +72,7 @@ pub(super) struct Dialog<'a> {
     learner_command: &'a LearnerCommand,
     progress: &'a LearnerProgress,
     screen: Screen,
+    input: LearnerInput,
     page: Page,
 }
 
@@ -109,7 +111,8 @@ impl<'a> Dialog<'a> {
         progress: &'a LearnerProgress,
         screen: Screen,
     ) -> Self {
-        Self { runner, learner_command, progress, screen, page: Page::default() }
+        let input = LearnerInput::new(screen);
+        Self { runner, learner_command, progress, screen, input, page: Page::default() }
     }
 
     /// Runs the lessons until they are finished, the learner quits, or stdin closes.
@@ -154,11 +157,13 @@ impl<'a> Dialog<'a> {
         for step in &lesson.steps {
             self.run_step(lesson, step).await?;
         }
+
+        let renaming = self.runner.renaming();
         if let Some(challenge) = &lesson.challenge {
-            self.run_challenge(lesson, challenge).await?;
+            self.run_challenge(lesson, &renaming.challenge(challenge)).await?;
         }
 
-        self.show_paged(0, &self.render_paragraphs(&[&lesson.end])).await?;
+        self.show_paged(0, &self.render_paragraphs(&[&renaming.text(&lesson.end)])).await?;
         let prompt = next.map(|next| format!("Press Enter to begin \"{}\"", next.heading()));
         self.wait_for_enter(prompt.as_deref().unwrap_or("Press Enter to finish")).await
     }
@@ -235,26 +240,29 @@ impl<'a> Dialog<'a> {
     }
 
     async fn run_step(&mut self, lesson: &Lesson, step: &LessonStep) -> Result<(), LessonExit> {
-        self.show_paged(0, &self.introduction(step)).await?;
-        let verdict = self.prompt_before_step(step).await?;
+        let shown_step = self.runner.renaming().step(step);
+        self.show_paged(0, &self.introduction(&shown_step)).await?;
+        let verdict = self.prompt_before_step(&shown_step).await?;
 
         output::print_line("")?;
         self.page = Page::default();
         let mut last_command_row = 0;
-        for command in &step.commands {
+        for command in &shown_step.commands {
             last_command_row = self.page.rows;
             while let Some(missing) = self.run_command(command).await? {
+                let advice = self.runner.clock_advice(lesson).await;
+                let cause = advice.as_deref().unwrap_or(USUAL_FAILURE_CAUSES);
                 self.print_paragraph(&format!(
-                    "The lesson expects `{missing}` here. A command you typed may have changed the \
-                     cluster, or the machine may be overloaded. Type `again` to restart the lesson."
+                    "The lesson expects `{missing}` here. {cause} Type `again` to restart the lesson."
                 ))?;
                 self.wait_for_enter("Press Enter to retry the command").await?;
                 last_command_row = self.page.rows;
             }
         }
 
-        let result =
-            self.render_disks(lesson).await? + &self.render_paragraphs(&[&verdict, &step.why]);
+        self.runner.update_node_names(lesson, step).await?;
+        let why = self.runner.renaming().text(&step.why);
+        let result = self.render_disks(lesson).await? + &self.render_paragraphs(&[&verdict, &why]);
         self.show_paged(last_command_row, &result).await
     }
 
@@ -362,12 +370,8 @@ impl<'a> Dialog<'a> {
     /// Prompts for a line of input, and handles built-in commands such as `help` and `quit`.
     async fn prompt(&self, prompt: &str) -> Result<String, LessonExit> {
         loop {
-            output::write(format!("\n{} ", self.screen.faint(&format!("{prompt} >"))).as_bytes())?;
-            let line = read_line().await?;
-            if line.is_none() || !io::stdin().is_terminal() {
-                // The terminal did not echo the input or a newline, so print them ourselves.
-                output::print_line(line.as_deref().unwrap_or_default())?;
-            }
+            output::print_line("")?;
+            let line = self.input.read_line(&format!("{prompt} >")).await?;
 
             match line.as_deref() {
                 None | Some("quit" | "exit" | "q") => return Err(LessonExit::Quit),
@@ -427,26 +431,4 @@ pub(super) fn chosen_option(options: &[String], line: &str) -> Option<usize> {
     // If several options match, pick the first. Returning `None` would make the caller run the
     // answer as a shell command, and the answer "yes" would then print forever.
     (0..options.len()).find(is_match)
-}
-
-/// Returns the next line from stdin, or `None` at the end of input.
-#[expect(clippy::disallowed_methods, reason = "spawn_blocking on stdin would hang the shutdown")]
-async fn read_line() -> Result<Option<String>, CliError> {
-    let (sender, receiver) = oneshot::channel();
-    std::thread::spawn(move || {
-        let mut line = Vec::new();
-        let read = io::stdin().lock().take(INPUT_BYTES_MAX).read_until(b'\n', &mut line);
-        // The receiver is gone if the lessons ended while this thread was waiting for input.
-        let _ = sender.send(read.map(|_| line));
-    });
-
-    let line = receiver.await.unwrap_or(Ok(Vec::new()));
-    let line = line.map_err(|e| CliError::Failed(format!("cannot read stdin: {e}")))?;
-    if line.len() as u64 == INPUT_BYTES_MAX {
-        let limit = INPUT_BYTES_MAX >> 10;
-        return Err(CliError::Usage(format!(
-            "the input line is too long; the limit is {limit} KiB"
-        )));
-    }
-    Ok((!line.is_empty()).then(|| String::from_utf8_lossy(&line).trim().to_owned()))
 }

@@ -6,6 +6,7 @@
 mod check;
 mod dialog;
 mod disks;
+mod input;
 
 #[cfg(test)]
 mod tests;
@@ -18,12 +19,15 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::lessons::lesson::{self, Lesson, built_in};
 use super::lessons::runner::LessonRunner;
-use super::session::DevSession;
+use super::plan::shell_quote;
+use super::session::{DevSession, SessionOptions};
 use crate::cli::client::block_on;
+use crate::cli::client::host::DEFAULT_ADDRESS;
 use crate::cli::reference::markup::Screen;
 use crate::cli::{CliError, output};
 use crate::system::StopSignals;
 use dialog::{Dialog, LearnerCommand, LearnerProgress};
+use input::TerminalMode;
 
 /// Learn how a distributed store works, in short lessons and challenges.
 ///
@@ -45,7 +49,8 @@ pub(in crate::cli) struct Learn {
     /// Directory of the running `a3 dev` cluster to use.
     #[arg(long, conflicts_with_all = ["base_port", "mesh_base_port"])]
     dir: Option<PathBuf>,
-    /// Start a new cluster with REST ports beginning at this port [default: 8001].
+    /// Start a new cluster with REST ports beginning at this port [default: 8001, or any free
+    /// ports if it is taken].
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     base_port: Option<u16>,
     /// First mesh port for the new cluster [default: --base-port + 42050, or any free ports].
@@ -68,6 +73,8 @@ impl Learn {
         }
 
         let lessons = self.select_lessons()?;
+        // A signal can cancel a prompt just before its editor changes the terminal's mode.
+        let _mode = if self.check { None } else { TerminalMode::save() };
         block_on(self.run_session(&lessons))
     }
 
@@ -130,15 +137,14 @@ impl Learn {
     }
 
     async fn session(&self) -> Result<DevSession, CliError> {
-        let mut options = Vec::new();
-        if let Some(port) = self.base_port {
-            options.push(format!("--base-port={port}"));
-        }
-        if let Some(port) = self.mesh_base_port {
-            options.push(format!("--mesh-base-port={port}"));
-        }
+        let options = SessionOptions {
+            base_port: self.base_port,
+            mesh_base_port: self.mesh_base_port,
+            is_discoverable: !self.check,
+        };
+        let has_ports = self.base_port.or(self.mesh_base_port).is_some();
 
-        if self.dir.is_none() && (self.check || !options.is_empty()) {
+        if self.dir.is_none() && (self.check || has_ports) {
             DevSession::start(&options).await
         } else {
             DevSession::find_or_start(self.dir.as_deref(), &options).await
@@ -164,10 +170,15 @@ impl Learn {
              nodes and overwrite some keys."
         };
         let screen = Screen::for_stdout();
-        let console = session.console_url().await?;
-        output::print_line(
-            &screen.render_text(&format!("{cluster} You can watch it at {console}")),
-        )?;
+        let address = session.address().await?;
+        let mut welcome = format!("{cluster} You can watch it at http://{address}/");
+        if session.owns_cluster() && address != DEFAULT_ADDRESS {
+            welcome += &format!(
+                "\n\nThe commands that you type here go to this cluster, even if they say \
+                 `localhost:8001`. In another terminal, first run `export A3_HOST={address}`"
+            );
+        }
+        output::print_line(&screen.render_text(&welcome))?;
 
         Dialog::new(runner, learner_command, progress, screen).run(lessons).await
     }
@@ -209,7 +220,7 @@ async fn clean_up(session: &DevSession) -> bool {
     let Ok(mut runner) = LessonRunner::new(&session.dir) else { return false };
 
     // The user may have stopped the cluster in the meantime.
-    if session.console_url().await.is_err() {
+    if session.address().await.is_err() {
         return false;
     }
 
@@ -226,9 +237,10 @@ async fn clean_up(session: &DevSession) -> bool {
 fn print_farewell(state: &str, unfinished: Option<&ChosenLesson>) -> Result<(), CliError> {
     output::print_line(&format!("\n{state}"))?;
     match unfinished {
-        Some(chosen) => {
-            output::print_line(&format!("To continue, run: a3 learn {}", chosen.source))
-        }
+        Some(chosen) => output::print_line(&format!(
+            "To continue, run: a3 learn {}",
+            shell_quote(&chosen.source)
+        )),
         None => Ok(()),
     }
 }

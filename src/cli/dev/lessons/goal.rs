@@ -18,14 +18,6 @@ pub(in crate::cli) struct GoalVerdict {
 }
 
 impl GoalCheck {
-    pub(super) fn from_name(name: &str) -> Result<Self, String> {
-        Self::from_str(name, false).map_err(|_| {
-            let known = Self::value_variants().iter().filter_map(Self::to_possible_value);
-            let names = Vec::from_iter(known.map(|value| value.get_name().to_owned()));
-            format!("unknown check {name:?}; expected one of {}", names.join(", "))
-        })
-    }
-
     pub(super) fn evaluate(self, events: &[TimelineEvent]) -> GoalVerdict {
         let events_with =
             |anomaly| events.iter().filter(move |event| event.anomaly == Some(anomaly));

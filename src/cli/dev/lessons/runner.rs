@@ -11,14 +11,17 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep};
 
-use super::goal::GoalVerdict;
-use super::lesson::{Challenge, Lesson, LessonCommand, contains_words};
+use super::clocks::explain_future_timestamps;
+use super::goal::{GoalCheck, GoalVerdict};
+use super::lesson::{Challenge, Lesson, LessonCommand, LessonStep, contains_words};
+use super::names::Renaming;
 use super::setup::{self, NODE_COUNT, REQUIREMENTS, SetupChange, join_phrases};
 use super::shell::{LessonShell, ShellResult};
 use crate::cli::CliError;
+use crate::cli::dev::plan::shell_quote;
 use crate::cli::dev::timeline;
 use crate::cli::dev_control::state::DevNodeRow;
-use crate::rest::cluster::{HealthBody, RingBody};
+use crate::rest::cluster::{HealthBody, PlacementBody, RingBody};
 use crate::rest::states::HealthStatus;
 use crate::system::SystemClock;
 
@@ -44,7 +47,7 @@ const INVALID_COMMAND_CODES: [i32; 2] = [2, 127];
 pub(in crate::cli) struct StepResult {
     pub(in crate::cli) passed: bool,
     pub(in crate::cli) commands: Vec<CommandResult>,
-    /// For a challenge, explains whether the goal was reached.
+    /// Explains whether a challenge's goal was reached, or why a step may have failed.
     pub(in crate::cli) verdict: Option<String>,
 }
 
@@ -91,6 +94,7 @@ impl CommandResult {
 pub(in crate::cli) struct LessonRunner {
     dir: PathBuf,
     pub(in crate::cli) shell: LessonShell,
+    node_names: Renaming,
     /// Whether a command in this lesson unexpectedly found the cluster unavailable. A failed write
     /// may have been applied anyway, so the data may not be what the lesson expects.
     pub(in crate::cli) was_unavailable: bool,
@@ -104,8 +108,28 @@ impl LessonRunner {
         Ok(Self {
             dir: dir.to_owned(),
             shell: LessonShell::new(binary, dir),
+            node_names: Renaming::default(),
             was_unavailable: false,
         })
+    }
+
+    /// Returns the real names of the nodes and addresses at this point of the lesson.
+    pub(in crate::cli) fn renaming(&self) -> Renaming {
+        Renaming([self.node_names.0.clone(), self.shell.ports.renaming().0].concat())
+    }
+
+    /// Looks up the real node names if `step`, which has just passed, changes their order.
+    pub(in crate::cli) async fn update_node_names(
+        &mut self,
+        lesson: &Lesson,
+        step: &LessonStep,
+    ) -> Result<(), CliError> {
+        let Some((order, key)) = step.node_order.zip(lesson.key.as_ref()) else { return Ok(()) };
+
+        let command = format!("a3 where {}", shell_quote(key));
+        let placement: PlacementBody = self.poll(&command, Duration::ZERO, |_| true).await?;
+        self.node_names = order.renaming(&placement.home_replicas, &placement.fallbacks);
+        Ok(())
     }
 
     /// Returns the timeline of a lesson's key since the lesson began, if anything is recorded.
@@ -127,7 +151,21 @@ impl LessonRunner {
         challenge: &Challenge,
     ) -> Result<GoalVerdict, CliError> {
         let events = self.timeline(lesson).await?.map(|timeline| timeline.events);
-        Ok(challenge.check.evaluate(&events.unwrap_or_default()))
+        let mut verdict = challenge.check.evaluate(&events.unwrap_or_default());
+
+        if !verdict.is_solved
+            && challenge.check == GoalCheck::LostWrite
+            && let Some(advice) = self.clock_advice(lesson).await
+        {
+            verdict.text = format!("{} {advice}", verdict.text);
+        }
+        Ok(verdict)
+    }
+
+    /// Returns advice if a clock that was set ahead still affects the lesson's key.
+    pub(in crate::cli) async fn clock_advice(&self, lesson: &Lesson) -> Option<String> {
+        let timeline = self.timeline(lesson).await.ok()??;
+        explain_future_timestamps(&timeline.events, SystemClock.wall_ms())
     }
 
     /// Stops the workload, heals all faults, and waits for the cluster to recover.
@@ -157,6 +195,7 @@ impl LessonRunner {
         }
 
         self.shell.forget_variables();
+        self.node_names = Renaming::default();
         self.shell.since_ms = SystemClock.wall_ms();
         Ok(())
     }

@@ -3,7 +3,6 @@
 //! Invariant: no process outlives the command that started it, even if the future is dropped. Each
 //! command runs in its own process group, which is killed afterward.
 
-use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -14,8 +13,11 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
+use super::ports::PortRedirects;
 use crate::cli::CliError;
 use crate::cli::dev::process::pid_of;
+use crate::cli::dev_control::request::ControlRequest;
+use crate::cli::dev_control::socket::request_state;
 
 /// How long a command line may run. A topology change can take minutes on an overloaded machine.
 const LINE_TIMEOUT: Duration = Duration::from_secs(600);
@@ -29,13 +31,14 @@ const VARIABLES_BYTES_MAX: usize = 120 << 10;
 
 /// A script that restores the shell variables from stdin, runs the command in `$1`, and writes the
 /// updated variables to stderr. The command's own stderr is redirected to stdout, so that its
-/// results and errors stay in order.
+/// results and errors stay in order. The ports are not saved, because nodes may be added.
 const LINE_RUNNER_SCRIPT: &str = r#"exec 3>&2 2>&1
 a3() { "$A3_PROGRAM" "$@"; }
 eval "$(cat)"
 set -a
 eval "$1" 3>&-
 set -- "$?"
+unset A3_LESSON_PORTS
 export -p >&3
 exit "$1""#;
 /// The initial variables. `PATH` is extended so that programs such as `xargs` can find `a3`.
@@ -53,7 +56,8 @@ pub(in crate::cli) struct ShellResult {
 #[derive(Debug)]
 pub(in crate::cli) struct LessonShell {
     binary: PathBuf,
-    dir: OsString,
+    dir: PathBuf,
+    pub(super) ports: PortRedirects,
     /// A script that restores the shell variables as the previous command left them.
     variables: Vec<u8>,
     /// When the current lesson began, in Unix milliseconds. `a3 dev timeline` hides earlier events.
@@ -74,7 +78,13 @@ impl Drop for ProcessGroup {
 
 impl LessonShell {
     pub(in crate::cli) fn new(binary: PathBuf, dir: &Path) -> Self {
-        Self { binary, dir: dir.into(), variables: INITIAL_VARIABLES.into(), since_ms: 0 }
+        Self {
+            binary,
+            dir: dir.into(),
+            ports: PortRedirects::default(),
+            variables: INITIAL_VARIABLES.into(),
+            since_ms: 0,
+        }
     }
 
     pub(in crate::cli) fn forget_variables(&mut self) {
@@ -114,7 +124,9 @@ impl LessonShell {
 
     fn spawn(&self, line: &str, stdout: Stdio) -> io::Result<Child> {
         let mut command = Command::new("/bin/sh");
-        command.args(["-c", LINE_RUNNER_SCRIPT, "sh", line]);
+        command.args(["-c", LINE_RUNNER_SCRIPT, "sh", &self.ports.renaming().text(line)]);
+        self.ports.configure(&mut command, &self.dir)?;
+
         command.env("A3_PROGRAM", &self.binary).env("A3_DEV_DIR", &self.dir).env("A3_HOST", "n1");
         command.env("A3_TIMELINE_SINCE", self.since_ms.to_string());
         command.stdin(Stdio::piped()).stdout(stdout).stderr(Stdio::piped());
@@ -127,6 +139,11 @@ impl LessonShell {
         stdout: Stdio,
         bytes_max: usize,
     ) -> io::Result<ShellResult> {
+        // The previous line may have added a node. If `a3 dev` is gone, the known ports stay.
+        if let Ok(state) = request_state(&self.dir, &ControlRequest::Ls).await {
+            self.ports = PortRedirects::for_nodes(&state.nodes);
+        }
+
         let mut child = self.spawn(line, stdout)?;
         let group = ProcessGroup(child.id().and_then(pid_of));
         let stdin = child.stdin.take();

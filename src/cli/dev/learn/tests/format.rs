@@ -44,6 +44,17 @@ fn malformed_lesson_names_the_line_and_the_reason() {
         ("# T\n    $ a\n<!-- check: luck -->\n", 3, "lost-write"),
         ("# T\n    $ a\n<!-- check: lost-write -->\nGoal\n", 3, "a challenge needs"),
         ("# T\n    $ a\n<!-- check: lost-write -->\n    $ b\n", 4, "commands must follow"),
+        ("# T\n    $ a\n<!-- chek: lost-write -->\n", 3, "write a check like this"),
+        ("# T\n    $ a\n<!-- Check lost write -->\n", 3, "write a check like this"),
+        ("# T\n<!-- check: lost-write -->\n<details><summary>Tip</summary>", 3, "`Hint` or"),
+        ("# T\n<!-- check: lost-write -->\n<details>\nSecret", 3, "`Hint` or"),
+        ("# T\n<details><summary>Hint</summary>\n<!-- check: lost-write -->", 2, "must follow"),
+        ("# T\n<details><summary>Hint\n    $ a\n</details>", 2, "summary is never closed"),
+        ("# T\n    $ a\n<!-- later\n    $ b\n", 3, "comment is never closed"),
+        ("# T\n<!--\n<!-- a -->\n    $ a\n-->\n", 5, "cannot be nested"),
+        ("# T\nText <!--\n\n    $ a\n-->\n", 2, "a line of its own"),
+        ("# T\n<!-- node-order: number -->\n    $ a\n", 2, "must follow `timeline`"),
+        ("# T\n    $ a\n<!-- node-order: age -->\n", 3, "homes-first"),
         ("# T\n    $ a \x1b[2K b\n", 2, "control character"),
         ("# T\n    $ a\rb\n", 2, "control character"),
         ("# T\n? Q\n- a\n    $ c\n    > a\n", 2, "2 to 9 options"),
@@ -58,6 +69,59 @@ fn malformed_lesson_names_the_line_and_the_reason() {
         assert_eq!(error.line, line, "{text:?}: {error:?}");
         assert!(error.reason.contains(reason), "{text:?}: {error:?}");
     }
+}
+
+const CHALLENGE: &str = "# T\n<!-- timeline: k -->\nOne\ntwo\n\n    $ a\n\nWhy\n\n\
+    <!-- check: lost-write -->\nGoal\n\n\
+    <details><summary>Hint</summary>\n\nSecret\n\n</details>\n\
+    <details><summary>Solution</summary>\n\n    $ b\n\nEnd\n</details>\n";
+
+#[test]
+fn spellings_that_github_shows_alike_are_the_same_lesson() {
+    // The JSON omits the line numbers, which differ.
+    let read = |page: &str| parse(page).map(|lesson| serde_json::to_value(lesson).unwrap());
+    let expected = Ok(read(CHALLENGE).unwrap());
+
+    for (usual, variant) in [
+        ("Hint", "Hint 1"),
+        ("Hint", "\n    <b>First hint</b>\n"),
+        ("Solution", "Show the solution"),
+        ("<details>", "<details>\n"),
+        ("<details>", "<DETAILS markdown=\"1\">\n\t"),
+        ("\n\nSecret\n\n", "Secret"),
+        ("check: lost-write", "Check : Lost-Write"),
+        ("timeline: k", "timeline:  k"),
+        (" timeline: k ", "Timeline:k"),
+        (" timeline: k ", "\n\ttimeline:\tk\n"),
+        ("Why\n", "Why\n<!-- Later:\n\n```\n$ c\n```\n---\n    $ d\n-->\n"),
+        ("Why\n", "Why\n<!-- Check: is this still true? -->\n"),
+        ("One", "One <!-- a\nb -->"),
+        ("two", "t<!-- a -->wo<!-- b -->"),
+        ("# T", "<!-- License -->\n#\tT"),
+    ] {
+        let page = CHALLENGE.replace(usual, variant);
+        assert_eq!(read(&page), expected, "{variant:?}");
+
+        let saved_on_windows = format!("\u{feff}{}", page.replace('\n', " \t\r\n"));
+        assert_eq!(read(&saved_on_windows), expected, "{variant:?}");
+    }
+}
+
+#[test]
+fn markup_in_code_is_text() {
+    let lesson = parse("# T\nType `<!--` or `<details>`.\n\n    $ echo '<!-- a -->'\n").unwrap();
+
+    assert_eq!(lesson.steps[0].text, "Type `<!--` or `<details>`.");
+    assert_eq!(lesson.steps[0].commands[0].line, "echo '<!-- a -->'");
+}
+
+#[test]
+fn text_after_a_hint_belongs_to_the_goal() {
+    let page = CHALLENGE.replacen("</details>", "</details>\nGood luck", 1);
+    let challenge = parse(&page).unwrap().challenge.unwrap();
+
+    assert_eq!(challenge.goal, "Goal\n\nGood luck");
+    assert_eq!(challenge.hints, ["Secret"]);
 }
 
 fn sentence() -> impl Strategy<Value = String> {
@@ -83,7 +147,7 @@ fn step() -> impl Strategy<Value = LessonStep> {
             commands.last_mut().unwrap().checks.push(proof);
             LessonQuestion { text, options: options.collect(), answer }
         });
-        LessonStep { text, question, commands, why }
+        LessonStep { text, question, commands, why, node_order: None }
     })
 }
 
@@ -92,7 +156,7 @@ fn step() -> impl Strategy<Value = LessonStep> {
 fn write(lesson: &mut Lesson, indent: &str) -> String {
     let fence = if indent.is_empty() { "```\n" } else { "" };
     let mut page = format!("# {}\n\n", lesson.heading());
-    for LessonStep { text, question, commands, why } in &mut lesson.steps {
+    for LessonStep { text, question, commands, why, .. } in &mut lesson.steps {
         page += &format!("{text}\n\n");
         if let Some(LessonQuestion { text, options, .. }) = question {
             page += &format!("? {text}\n- {}\n\n", options.join("\n- "));

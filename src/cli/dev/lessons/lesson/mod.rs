@@ -1,7 +1,9 @@
 //! A lesson is a series of steps, each with commands and their expected output.
 //! `docs/learn/README.md` describes the file format.
 
+mod directive;
 mod parser;
+mod scanner;
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -9,6 +11,7 @@ use std::io::Read as _;
 use std::path::Path;
 use std::sync::LazyLock;
 
+use clap::ValueEnum;
 use serde::Serialize;
 
 use super::goal::GoalCheck;
@@ -70,6 +73,18 @@ pub(in crate::cli) fn read(path: &Path) -> Result<Lesson, CliError> {
     Ok(Lesson { own: true, ..lesson })
 }
 
+/// A syntax error in a lesson.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct LessonError {
+    /// The 1-based line number.
+    pub(crate) line: usize,
+    pub(crate) reason: String,
+}
+
+fn error<T>(line: usize, reason: impl Into<String>) -> Result<T, LessonError> {
+    Err(LessonError { line, reason: reason.into() })
+}
+
 /// A parsed lesson. Its prose uses the inline markup of [`crate::cli::reference::markup`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub(in crate::cli) struct Lesson {
@@ -113,6 +128,20 @@ pub(in crate::cli) struct LessonStep {
     pub(in crate::cli) commands: Vec<LessonCommand>,
     /// The explanation of the result.
     pub(in crate::cli) why: String,
+    /// Changes which nodes the lesson's names stand for, once the commands have run.
+    #[serde(skip)]
+    pub(in crate::cli) node_order: Option<NodeOrder>,
+}
+
+/// The order in which n1, n2 and so on stand for the cluster's members.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(in crate::cli) enum NodeOrder {
+    /// The key's preference list, which begins with its proposer.
+    Preference,
+    /// The key's home replicas by number, followed by its fallbacks.
+    HomesFirst,
+    /// By number, so that the newest member is the last.
+    Number,
 }
 
 /// A question that the learner answers before the commands run.

@@ -3,8 +3,11 @@
 //! Invariant: a line that looks like a command or a check is either run or rejected. Otherwise, an
 //! author could believe that `--check` tests a line that is actually treated as prose.
 
+use super::directive::{Directive, resembles_check};
+use super::scanner::{PageElement, scan};
 use super::{
-    Challenge, Lesson, LessonCommand, LessonQuestion, LessonStep, OutputCheck, contains_words,
+    Challenge, Lesson, LessonCommand, LessonError, LessonQuestion, LessonStep, OutputCheck,
+    contains_words, error,
 };
 use crate::cli::dev::lessons::goal::GoalCheck;
 use crate::cli::reference::glossary;
@@ -12,50 +15,15 @@ use crate::cli::reference::markup::{Markup, spans_of_kind, without_links};
 
 /// A question has at most nine options, so that a single digit can select one.
 const OPTIONS_MAX: usize = 9;
-/// Ends the lesson. Anything after this line, such as links, is only for readers of the file.
-const END_MARKER: &str = "---";
-// The lines that open the collapsible sections of a challenge.
-const HINT_MARKER: &str = "<details><summary>Hint</summary>";
 const SOLUTION_MARKER: &str = "<details><summary>Solution</summary>";
+const MISSING_TITLE: &str = "a lesson must begin with its title, such as `# Two writers`";
 
-/// A syntax error in a lesson.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) struct LessonError {
-    /// The 1-based line number.
-    pub(crate) line: usize,
-    pub(crate) reason: String,
-}
-
-fn error<T>(line: usize, reason: impl Into<String>) -> Result<T, LessonError> {
-    Err(LessonError { line, reason: reason.into() })
-}
-
-/// Parses a lesson. Lines may end with CRLF, and the text may begin with a byte order mark.
 pub(crate) fn parse(text: &str) -> Result<Lesson, LessonError> {
-    let lines = text.trim_start_matches('\u{feff}').lines().map(str::trim_end);
-    let mut lines = (1..).zip(lines).skip_while(|(_, line)| line.is_empty());
-    let (title_line, heading) = lines.next().unwrap_or((1, ""));
-
-    let mut parser = LessonParser::new(title_line, heading)?;
-    for (number, line) in lines.by_ref().take_while(|(_, line)| *line != END_MARKER) {
-        parser.read(number, line)?;
+    let mut parser = LessonParser::default();
+    for (number, element) in scan(text)? {
+        parser.read(number, element)?;
     }
-
-    if let Some((number, _)) = lines.find(|(_, line)| line.trim_start().starts_with("$ ")) {
-        return error(
-            number,
-            format!("this command would never run: `{END_MARKER}` ends the lesson"),
-        );
-    }
-    parser.finish(title_line)
-}
-
-/// Rejects control characters, which could hide part of a command from the learner who runs it.
-fn check_characters(number: usize, line: &str) -> Result<(), LessonError> {
-    match line.chars().find(|c| c.is_control() && *c != '\t') {
-        Some(control) => error(number, format!("unexpected control character {control:?}")),
-        None => Ok(()),
-    }
+    parser.finish()
 }
 
 /// The section that is being parsed. Only challenges have sections other than `Steps`.
@@ -68,11 +36,23 @@ enum PageSection {
     Solution,
 }
 
+impl PageSection {
+    /// Recognizes a summary such as "Hint 2" or "Show the solution".
+    fn from_summary(summary: &str) -> Option<Self> {
+        summary.to_lowercase().split(|c: char| !c.is_alphabetic()).find_map(|word| match word {
+            "hint" | "hints" => Some(Self::Hint),
+            "solution" => Some(Self::Solution),
+            _ => None,
+        })
+    }
+}
+
 #[derive(Default)]
 struct LessonParser {
     section: PageSection,
-    /// The number of the line that opened the current fenced block.
-    open_fence_line: Option<usize>,
+    title_line: Option<usize>,
+    /// The line of a hint or solution that comes after the latest step, but before any check.
+    early_hint_line: Option<usize>,
     lesson: Lesson,
     /// The paragraphs since the last step.
     paragraphs: Vec<String>,
@@ -85,94 +65,137 @@ struct LessonParser {
 }
 
 impl LessonParser {
-    fn new(number: usize, heading: &str) -> Result<Self, LessonError> {
-        check_characters(number, heading)?;
-        let Some(heading) = heading.strip_prefix("# ").map(str::trim) else {
-            return error(number, "a lesson must begin with its title, such as `# Two writers`");
+    fn read(&mut self, number: usize, element: PageElement) -> Result<(), LessonError> {
+        if !matches!(element, PageElement::Prose(_) | PageElement::Comment(_)) {
+            self.is_in_paragraph = false;
+        }
+
+        match element {
+            PageElement::Break => Ok(()),
+            PageElement::Comment(text) => self.read_comment(number, &text),
+            PageElement::Prose(text) if self.title_line.is_none() => self.read_title(number, &text),
+            _ if self.title_line.is_none() => error(number, MISSING_TITLE),
+            PageElement::Prose(text) => self.read_prose(number, &text),
+            PageElement::Code(text) => self.read_transcript(number, &text),
+            PageElement::Details(summary) => self.open_details(number, summary),
+            PageElement::DetailsEnd => self.close_details(),
+        }
+    }
+
+    fn read_title(&mut self, number: usize, line: &str) -> Result<(), LessonError> {
+        let Some(heading) = line.strip_prefix("# ").map(str::trim) else {
+            return error(number, MISSING_TITLE);
         };
 
         let numbered = heading.split_once(". ").and_then(|(n, rest)| Some((n.parse().ok()?, rest)));
-        let (number, title) = numbered.map_or((None, heading), |(n, title)| (Some(n), title));
-        let lesson = Lesson { number, title: title.to_owned(), ..Lesson::default() };
-        Ok(Self { lesson, ..Self::default() })
+        self.lesson.number = numbered.map(|(n, _)| n);
+        self.lesson.title = numbered.map_or(heading, |(_, title)| title).to_owned();
+        self.title_line = Some(number);
+        Ok(())
     }
 
-    fn read(&mut self, number: usize, line: &str) -> Result<(), LessonError> {
-        check_characters(number, line)?;
-        let text = line.trim_start();
-        let is_indented = line.starts_with("    ") || line.starts_with('\t');
-        let continues = std::mem::take(&mut self.is_in_paragraph);
-        if text.is_empty() {
-            return Ok(());
-        }
-
-        if !is_indented && (text.starts_with("```") || text.starts_with("~~~")) {
-            if text.contains("$ ") {
-                return error(number, "a code fence must be on a line of its own");
-            }
-            self.open_fence_line = self.open_fence_line.xor(Some(number));
-            return Ok(());
-        }
-        if is_indented || self.open_fence_line.is_some() {
-            return self.read_transcript(number, text);
-        }
-
+    fn read_prose(&mut self, number: usize, text: &str) -> Result<(), LessonError> {
         let is_stray_check = !self.commands.is_empty() && text.starts_with('>');
         if is_stray_check || ["$ ", "$a3 ", "~ "].iter().any(|s| text.starts_with(s)) {
             let advice = "put commands and checks between ``` lines, or indent them by four spaces";
             return error(number, advice);
         }
-
         self.end_step()?;
-        if self.read_directive(number, text)? {
-            return Ok(());
-        }
-        self.is_in_paragraph = true;
-        self.read_text(number, text, continues)
+
+        let is_image = text.starts_with("![") && text.ends_with(')');
+        let continues = std::mem::replace(&mut self.is_in_paragraph, !is_image);
+        if is_image { Ok(()) } else { self.read_text(number, text, continues) }
     }
 
-    /// Handles a line that is hidden from the learner, such as a directive, a comment or an image.
-    /// Returns false for any other line.
-    fn read_directive(&mut self, number: usize, line: &str) -> Result<bool, LessonError> {
-        let comment = line.strip_prefix("<!--").and_then(|rest| rest.strip_suffix("-->"));
-        let is_challenge = self.lesson.challenge.is_some();
+    fn read_comment(&mut self, number: usize, text: &str) -> Result<(), LessonError> {
+        self.end_step()?;
 
-        match (comment.and_then(|text| text.trim().split_once(": ")), line) {
-            (Some(("timeline", key)), _) => self.lesson.key = Some(key.to_owned()),
-            (Some(("check", _)), _) if is_challenge => {
-                return error(number, "a challenge can have only one check");
+        match Directive::parse(text).or_else(|reason| error(number, reason))? {
+            Some(Directive::Timeline(key)) => self.lesson.key = Some(key),
+            Some(Directive::Check(check)) => self.begin_challenge(number, check)?,
+            Some(Directive::NodeOrder(order)) => match self.lesson.steps.last_mut() {
+                Some(step) if self.lesson.key.is_some() => step.node_order = Some(order),
+                _ => return error(number, "`node-order` must follow `timeline` and a step"),
+            },
+            None if self.lesson.challenge.is_none() && resembles_check(text) => {
+                return error(number, "write a check like this: `<!-- check: lost-write -->`");
             }
-            (Some(("check", name)), _) => {
-                self.lesson.challenge = Some(Challenge {
-                    check: GoalCheck::from_name(name).or_else(|reason| error(number, reason))?,
-                    goal: String::new(),
-                    hints: Vec::new(),
-                    solution: Vec::new(),
-                    line_number: number,
-                });
-                self.paragraphs = vec![self.take_text()];
-                self.section = PageSection::Goal;
-            }
-            (_, HINT_MARKER | SOLUTION_MARKER) if is_challenge => {
-                self.end_section();
-                self.section =
-                    if line == HINT_MARKER { PageSection::Hint } else { PageSection::Solution };
-            }
-            (_, "</details>") if is_challenge => {}
-            _ => {
-                let is_image = line.starts_with("![") && line.ends_with(')');
-                return Ok(comment.is_some() || is_image);
-            }
+            None => {}
         }
-        Ok(true)
+        Ok(())
+    }
+
+    fn begin_challenge(&mut self, number: usize, check: GoalCheck) -> Result<(), LessonError> {
+        if self.lesson.challenge.is_some() {
+            return error(number, "a challenge can have only one check");
+        }
+        if let Some(hint_line) = self.early_hint_line {
+            return error(hint_line, "hints and the solution must follow the challenge's check");
+        }
+
+        self.lesson.challenge = Some(Challenge {
+            check,
+            goal: self.take_text(),
+            hints: Vec::new(),
+            solution: Vec::new(),
+            line_number: number,
+        });
+        self.section = PageSection::Goal;
+        Ok(())
+    }
+
+    fn open_details(&mut self, number: usize, summary: String) -> Result<(), LessonError> {
+        self.end_step()?;
+        let section = PageSection::from_summary(&summary);
+
+        // Only a challenge can reveal text on request, so a step shows the section expanded.
+        if self.lesson.challenge.is_none() {
+            if section.is_some() {
+                self.early_hint_line.get_or_insert(number);
+            }
+            if !summary.is_empty() {
+                self.paragraphs.push(summary);
+            }
+            return Ok(());
+        }
+
+        match section {
+            Some(section) => self.begin_section(section),
+            // The closing text has nothing left to give away.
+            None if self.section == PageSection::Solution => self.paragraphs.push(summary),
+            None => return error(number, "this section needs the summary `Hint` or `Solution`"),
+        }
+        Ok(())
+    }
+
+    /// Ends a hint. Any text after it continues the goal, or the closing text of the solution.
+    fn close_details(&mut self) -> Result<(), LessonError> {
+        self.end_step()?;
+
+        if self.section == PageSection::Hint
+            && let Some(challenge) = &self.lesson.challenge
+        {
+            let has_solution = !challenge.solution.is_empty();
+            self.begin_section(if has_solution {
+                PageSection::Solution
+            } else {
+                PageSection::Goal
+            });
+        }
+        Ok(())
+    }
+
+    fn begin_section(&mut self, section: PageSection) {
+        self.end_section();
+        self.section = section;
     }
 
     fn end_section(&mut self) {
         let text = self.take_text();
         match (self.section, &mut self.lesson.challenge) {
-            (PageSection::Goal, Some(challenge)) => text.trim().clone_into(&mut challenge.goal),
+            (PageSection::Goal, Some(challenge)) => append_paragraphs(&mut challenge.goal, &text),
             (PageSection::Hint, Some(challenge)) => challenge.hints.push(text),
-            _ => self.lesson.end = text,
+            _ => append_paragraphs(&mut self.lesson.end, &text),
         }
     }
 
@@ -260,13 +283,12 @@ impl LessonParser {
             step.question = Some(LessonQuestion { answer, ..question });
         }
         self.lesson.steps.push(step);
+        self.early_hint_line = None;
         Ok(())
     }
 
-    fn finish(mut self, title_line: usize) -> Result<Lesson, LessonError> {
-        if let Some(number) = self.open_fence_line {
-            return error(number, "this code block is never closed");
-        }
+    fn finish(mut self) -> Result<Lesson, LessonError> {
+        let Some(title_line) = self.title_line else { return error(1, MISSING_TITLE) };
 
         self.end_step()?;
         if let Some((number, _)) = self.question {
@@ -292,6 +314,13 @@ impl LessonParser {
         let words = words.filter_map(|w| Some((w.to_owned(), glossary::find(w)?.word.clone())));
         Ok(Lesson { words: words.collect(), ..self.lesson })
     }
+}
+
+fn append_paragraphs(text: &mut String, paragraphs: &str) {
+    if !text.is_empty() && !paragraphs.is_empty() {
+        text.push_str("\n\n");
+    }
+    text.push_str(paragraphs);
 }
 
 /// Determines a question's correct answer, which is the one option that appears in the step's last
