@@ -5,6 +5,7 @@
 
 mod code;
 mod cycles;
+mod figures;
 mod pages;
 
 use std::collections::BTreeSet;

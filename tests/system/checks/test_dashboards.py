@@ -308,8 +308,7 @@ def test_live(options):
         tiles.check_all(client, found, [*map(instance, cluster.nodes)], tiles.Moments(*moments, all_dead))
         shown = panels.shown(client, found, view) if options.picture else {}
     if options.picture:
-        note = ("Drawn by tests/system/run dashboards from the answers of a Prometheus to the panels' queries; not a screenshot of Grafana. "
-                "Three nodes under load; one is killed twice, the second time it comes back with an empty disk.")
+        note = "Drawn from real metrics, but not by Grafana. Three nodes are under load; one is killed twice, and loses its disk the second time."
         for name, dashboard in found.items():
             path = os.path.join(options.picture, f"dashboard-{name}.svg")
             with open(path, "w") as file:

@@ -33,6 +33,8 @@ DEADLINE = 120
 # A short lesson with a fault and a question.
 LESSON = 4
 LAPTOP = {"width": 1366, "height": 768}
+# Scaled to the 830 px of a page on GitHub, the console's 11 px text still measures 10 px.
+FIGURE = {"width": 900, "height": 768}
 PHONE = {"width": 360, "height": 740}
 HOSTILE = "</text><img src=x onerror=window.hurt=1><style>*{display:none}</style>&\"'"
 RESPONSE = r"n\d responds \d"
@@ -413,7 +415,7 @@ def console_picture(page: Page, folder: str) -> None:
     start_clients(page)
     page.locator("#tab-cluster").click()
     page.wait_for_timeout(45_000)
-    shutil.copy(screenshot(page, "console.png", clip={"x": 0, "y": 0, "width": LAPTOP["width"], "height": 768}), folder)
+    shutil.copy(screenshot(page, "console.png", full_page=True), folder)
 
 
 def picture(page: Page, folder: str) -> None:
@@ -428,8 +430,25 @@ def picture(page: Page, folder: str) -> None:
     page.mouse.move(0, 0)
     page.wait_for_timeout(16_000)
     box = page.locator(".panel", has=page.locator(".clients")).bounding_box()
-    clip = {"x": 0, "y": 0, "width": LAPTOP["width"], "height": box["y"] + box["height"] + 15}
+    clip = {"x": 0, "y": 0, "width": FIGURE["width"], "height": box["y"] + box["height"] + 15}
     shutil.copy(screenshot(page, "learn.png", clip=clip, full_page=True), folder)
+
+
+def test_node_names() -> None:
+    """The lesson on Paxos names the key's real proposer in its text and in its commands."""
+    with dev_cluster("--rf", str(NODES)) as dev, browsing() as browser:
+        page = opened(browser, f"{dev.url(1)}/#learn/17")
+        proposer, _, acceptor = page.request.get(f"{dev.url(1)}/cluster/placement?key=seats").json()["home_replicas"]
+        slide = page.locator(".slide")
+
+        check(passes(slide), "the first step passes")
+        check(f"the first one, {proposer}," in slide.inner_text(), f"its explanation names {proposer}")
+
+        press(slide, "Next")
+        page.reload()
+        slide.get_by_text(f"--host {proposer}").wait_for()
+        slide.get_by_text(f"grep {acceptor}").wait_for()
+        check(passes(slide), f"after a reload, the next step runs with {proposer} and {acceptor}")
 
 
 def test_views(options: argparse.Namespace) -> None:
@@ -440,10 +459,11 @@ def test_views(options: argparse.Namespace) -> None:
             page = opened(browser, dev.url(1))
             stale_read(page)
             handoff(page)
+            page.set_viewport_size(FIGURE)
             shutil.copy(screenshot(page, "console-timeline.png"), options.picture)
             picture(page, options.picture)
         with dev_cluster() as dev, browsing() as browser:
-            console_picture(opened(browser, dev.url(1)), options.picture)
+            console_picture(opened(browser, dev.url(1), viewport=FIGURE), options.picture)
     with dev_cluster() as dev, browsing() as browser:
         two_copies(opened(browser, dev.url(1)), dev)
     with browsing(refusing="/dev") as browser:

@@ -6,12 +6,13 @@ It is no screenshot: Grafana draws the same queries in its own way. It shows wha
 import math
 from html import escape
 
-COLUMN, LINE, GAP, HEAD = 52, 20, 4, 46
+# 24 columns fit the 830 px of a page on GitHub, so that the text is not scaled down.
+COLUMN, LINE, GAP, HEAD = 34, 20, 4, 46
 COLOURS = ["#73bf69", "#f2cc0c", "#8ab8ff", "#ff780a", "#f2495c", "#5794f2", "#b877d9", "#96d98d", "#ffb357", "#c4162a", "#37872d", "#fade2a"]
 STATES = {"0": "#f2495c", "1": "#ff9830", "2": "#73bf69"}
 NAMED = {"green": "#73bf69", "orange": "#ff9830", "red": "#f2495c", "blue": "#5794f2", "gray": "#808080"}
-STYLE = ("<style>text{font-family:system-ui,sans-serif;fill:#ccccdc;font-size:10px}.t{font-size:12px;font-weight:600}"
-         ".r{font-size:14px;font-weight:600}.b{font-size:19px;font-weight:600}.s{fill:#8e8e98}</style>")
+STYLE = ("<style>text{font-family:system-ui,sans-serif;fill:#ccccdc;font-size:10px}.t{font-size:10px;fill:#fff}"
+         ".r{font-size:14px;font-weight:600}.b{font-size:16px;font-weight:600}.s{fill:#8e8e98}</style>")
 
 
 def human(value, unit):
@@ -58,7 +59,7 @@ class Frame:
 
 def stat(frame, rows):
     [[(label, colour)]] = rows.values()
-    return [f'<text x="{frame.x + 10:.0f}" y="{frame.y + frame.h - 14:.0f}" class="b" style="fill:{NAMED[colour]}">{escape(label)}</text>']
+    return [f'<text x="{frame.x + 6:.0f}" y="{frame.y + frame.h - 14:.0f}" class="b" style="fill:{NAMED[colour]}">{escape(label)}</text>']
 
 
 def legend(frame, names):
@@ -174,6 +175,6 @@ def picture(dashboard, results, states, begin, end, note):
             out.append(text(frame.x + 6, frame.y + 13, panel["title"], "r"))
             continue
         out.append(f'<rect x="{frame.x:.0f}" y="{frame.y:.0f}" width="{frame.w:.0f}" height="{frame.h:.0f}" rx="2" fill="#181b1f" stroke="#26292e"/>')
-        out.append(text(frame.x + 10, frame.y + 16, panel["title"], "t"))
+        out.append(text(frame.x + 6, frame.y + 16, panel["title"], "t"))
         out += stat(frame, states[panel["title"]]) if panel["type"] == "stat" else DRAW[panel["type"]](panel, frame, results[panel["id"]])
     return "\n".join([*out, "</svg>", ""])
