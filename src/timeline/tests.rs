@@ -255,3 +255,15 @@ async fn keys_and_values_are_truncated_and_escaped() {
     assert!(!svg.contains("<b>"));
     assert!(!svg.contains("<k>"));
 }
+
+#[test]
+fn different_values_under_one_version_are_told_apart() {
+    let recording = MemoryRecording::new(0);
+    Recorder::in_memory(N1, &recording).before_commit(&change(1, b"blue"));
+    Recorder::in_memory(N2, &recording).before_commit(&change(1, b"red"));
+
+    let timeline = recording.timeline(&key(), &[N1, N2].into());
+
+    let sentences: Vec<_> = timeline.events.iter().map(|event| &event.text).collect();
+    assert_eq!(sentences, ["n1 stores blue (v1)", "n2 stores red (v1)"]);
+}

@@ -34,6 +34,16 @@ impl<'a> ShortNames<'a> {
             records.insert(record.version, RecordExcerpt { expires_at_ms, ..record });
         }
 
+        // A broken algorithm in the simulator may store different values under one version. Such a
+        // version says nothing about the value, so it is shown by its number alone.
+        for observation in observations() {
+            if let Observation::Row { copy: Some(row), .. } = observation
+                && records.get(&row.version).is_some_and(|known| known.value != row.value)
+            {
+                records.remove(&row.version);
+            }
+        }
+
         Self {
             versions: Vec::from_iter(versions),
             ballots: Vec::from_iter(ballots),
@@ -54,10 +64,14 @@ impl<'a> ShortNames<'a> {
     pub(super) fn describe_record(&self, version: Version) -> String {
         let rank = self.version_rank(version);
         match self.records.get(&version) {
-            Some(record) => format!("{} (v{rank})", describe_content(record)),
+            Some(record) => self.describe_copy(record),
             None if version.is_expiry() => format!("a tombstone (v{rank})"),
             None => format!("v{rank}"),
         }
+    }
+
+    pub(super) fn describe_copy(&self, copy: &RecordExcerpt<'_>) -> String {
+        format!("{} (v{})", describe_content(copy), self.version_rank(copy.version))
     }
 
     /// Returns a partial event in which only the fields that describe `version` are set.

@@ -240,9 +240,9 @@ impl<'a> Narrator<'a> {
         }
 
         let (label, reason) = describe_cause(cause, node, peer);
-        let text = match version {
-            Some(version) => {
-                format!("{node} stores {}{reason}", self.names.describe_record(version))
+        let text = match copy {
+            Some(copy) => {
+                format!("{node} stores {}{reason}", self.names.describe_copy(&copy))
             }
             None => format!("{node} removes its record{reason}"),
         };
