@@ -9,7 +9,7 @@ use std::time::Duration;
 use a3_node::Node;
 use a3_node::kv::request::{ConditionalPut, Edit, Get, NewContent, Put, ReadPurpose};
 use a3_ports::{Entropy, Spawn};
-use a3_types::{IdempotencyId, Key, Level, Ttl, Version};
+use a3_types::{Key, Level, Ttl, Version};
 use futures_util::FutureExt;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -53,7 +53,7 @@ impl ClientState {
 /// Longer than any storm.
 const LONG_TTL_MS: u64 = 600_000;
 
-fn ttl(ms: u64) -> Ttl {
+pub(crate) fn ttl(ms: u64) -> Ttl {
     Ttl::from_ms(ms).expect("the TTL is in range")
 }
 
@@ -272,11 +272,11 @@ pub(crate) async fn send_recorded(
 /// Sends a request without recording it, for keys that the checks should not know about.
 pub(crate) async fn send_unrecorded(world: &World, index: usize, request: Request) -> Response {
     let Some((node, process)) = world.machines[index].node() else { return Response::Died };
-    let work = perform(node, request).boxed();
+    let work = perform(node, request, world.request_timeout).boxed();
     let (sender, receiver) = oneshot::channel();
     process.spawn(async move { drop(sender.send(work.await)) }.boxed());
 
-    match timeout(TIMEOUT + RESPONSE_MARGIN, receiver).await {
+    match timeout(world.request_timeout + RESPONSE_MARGIN, receiver).await {
         Ok(Ok(response)) if process.is_alive() => response,
         Err(_) if !process.was_suspended() => Response::Stuck,
         _ => Response::Died,
@@ -296,10 +296,12 @@ pub(crate) async fn record_operation(
 
     let started_at = world.tick();
     world.trace.log(format_args!("client {client} sends to {}: {request}", machine.socket));
+    let request_id = machine.record_request(&request);
     let response = pending_response.await;
     // The client does not receive a reply that a dying node sent.
     let response = if process.is_alive() { response } else { Response::Died };
     let finished_at = world.tick();
+    machine.record_response(request_id, &request, &response);
 
     let majority_version = world.majority_version(&request.key);
     let mut disks = 0;
@@ -334,8 +336,8 @@ pub(crate) async fn record_operation(
     response
 }
 
-async fn perform(node: Arc<Node>, request: Request) -> Response {
-    let deadline = Instant::now() + TIMEOUT;
+async fn perform(node: Arc<Node>, request: Request, timeout: Duration) -> Response {
+    let deadline = Instant::now() + timeout;
     let Request { key, level, action, conditional } = request.clone();
     let edit = match action {
         Action::Get => {
@@ -357,10 +359,8 @@ async fn perform(node: Arc<Node>, request: Request) -> Response {
             unreachable!("touches and updates are always conditional")
         }
         (None, Edit::Write(content)) => node.put(Put { key, content, level, deadline }).await,
-        (Some(Conditional { precondition, idempotency }), edit) => {
-            let parts = request.to_string();
-            let idempotency = idempotency
-                .map(|name| IdempotencyId::from_request(name.as_bytes(), &[parts.as_bytes()]));
+        (Some(Conditional { precondition, .. }), edit) => {
+            let idempotency = request.idempotency_id();
             let condition = precondition.condition();
             node.put_if(ConditionalPut { key, condition, edit, idempotency, deadline }).await
         }

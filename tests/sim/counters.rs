@@ -262,7 +262,7 @@ impl Client {
             _ => None,
         });
         if !versions.is_sorted() {
-            world.violations.lock().push(format!("{key:?}: a batch ran out of order: {results:?}"));
+            world.report(format!("{key:?}: a batch ran out of order: {results:?}"));
         }
 
         for (name, result) in names.into_iter().zip(results) {
@@ -288,10 +288,7 @@ where
 
     let response = timeout(TIMEOUT + RESPONSE_MARGIN, receiver).await;
     if response.is_err() && !process.was_suspended() {
-        world
-            .violations
-            .lock()
-            .push(format!("a counter request on {} never finished", machine.socket));
+        world.report(format!("a counter request on {} never finished", machine.socket));
     }
     if process.is_alive() { response.ok()?.ok() } else { None }
 }

@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use a3_node::kv::request::{Failure, FailureKind, Outcome, ReadResult, Receipt};
-use a3_types::{Condition, Content, EntityTags, Key, Level, Record, Ttl, Version};
+use a3_types::{Condition, Content, EntityTags, IdempotencyId, Key, Level, Record, Ttl, Version};
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use crate::network::socket::Socket;
 use crate::record_log::StoredContent;
@@ -89,6 +90,11 @@ impl Request {
 
     pub(crate) fn idempotency(&self) -> Option<&str> {
         self.conditional.as_ref()?.idempotency.as_deref()
+    }
+
+    pub(crate) fn idempotency_id(&self) -> Option<IdempotencyId> {
+        let name = self.idempotency()?;
+        Some(IdempotencyId::from_request(name.as_bytes(), &[self.to_string().as_bytes()]))
     }
 
     /// Returns what the request writes: a value, or `None` for a tombstone. Reads and touches have
@@ -326,7 +332,8 @@ pub(crate) fn text_of(record: &Record) -> Option<String> {
 #[derive(Default)]
 pub(crate) struct History {
     operations: Mutex<Vec<Operation>>,
-    events: Mutex<u64>,
+    /// The virtual time of each tick of the logical clock.
+    ticks: Mutex<Vec<Instant>>,
     tally: Mutex<Tally>,
 }
 
@@ -336,9 +343,14 @@ pub(crate) type Tally = BTreeMap<String, u64>;
 impl History {
     /// Advances the logical clock that orders all events, and returns the new time.
     pub(crate) fn tick(&self) -> u64 {
-        let mut events = self.events.lock();
-        *events += 1;
-        *events
+        let mut ticks = self.ticks.lock();
+        ticks.push(Instant::now());
+        ticks.len() as u64
+    }
+
+    /// Converts a logical time to virtual time.
+    pub(crate) fn time_of(&self, tick: u64) -> Instant {
+        self.ticks.lock()[tick as usize - 1]
     }
 
     pub(crate) fn record(&self, operation: Operation) {

@@ -70,7 +70,7 @@ async fn check(world: Arc<World>) {
             if is_right && ahead_ms > allowed_ms {
                 let socket = machine.socket;
                 let seconds = world.trace.seconds(Instant::now());
-                return world.violations.lock().push(format!(
+                return world.report(format!(
                     "a minority of fast clocks advanced a hybrid clock: at {seconds:.3}, \
                      {socket}'s timestamps are {ahead_ms} ms ahead"
                 ));

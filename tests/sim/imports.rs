@@ -198,15 +198,12 @@ pub(crate) async fn import_with_version(world: &World, index: usize, line: &Expo
     let label = match result {
         None => "died",
         Some(Err(Response::Stuck)) => {
-            return world.violations.lock().push(format!("an import of {key:?} never finished"));
+            return world.report(format!("an import of {key:?} never finished"));
         }
         Some(Err(_)) => "not written",
         Some(Ok(line_result)) => {
             if let Some(violation) = find_violation(world, &key, version, line_result) {
-                world
-                    .violations
-                    .lock()
-                    .push(format!("{violation}: {line_result:?}, {key:?} {version:?}"));
+                world.report(format!("{violation}: {line_result:?}, {key:?} {version:?}"));
             }
             match line_result {
                 LineResult::Stored | LineResult::Replaced => "stored",

@@ -64,7 +64,7 @@ pub(crate) async fn list(world: &World, index: usize, limit: usize) -> Option<Co
 
         let Some(next) = page.next else { break };
         if next <= from {
-            world.violations.lock().push(format!("a listing does not advance past {from:?}"));
+            world.report(format!("a listing does not advance past {from:?}"));
             return None;
         }
         from = next;
@@ -92,7 +92,7 @@ async fn read_page(world: &World, machine: &Machine, from: Bytes, limit: usize) 
     let (sender, reply) = oneshot::channel();
     process.spawn(async move { drop(sender.send(node.list(request, deadline).await)) }.boxed());
     let Ok(reply) = timeout(STUCK_TIMEOUT, reply).await else {
-        world.violations.lock().push(format!("a listing at {} never finished", machine.socket));
+        world.report(format!("a listing at {} never finished", machine.socket));
         return None;
     };
 

@@ -5,7 +5,8 @@
 //! Each run bootstraps a cluster and then enters the *storm*, during which clients read and write
 //! while nodes crash, hang, become partitioned, lose disks and suffer clock skew. Afterward the
 //! faults are cleared, the cluster recovers, and `checks` verifies the history. See
-//! `docs/simulation.md` for details.
+//! `docs/simulation.md` for details. The `small` module runs the same nodes and checks with only a
+//! few requests, in order to find a failure that fits in a picture.
 //!
 //! `SIM_SEEDS=start..end` selects a half-open range of seeds, and `SIM_ONLY` narrows it to one kind
 //! of run. `SIM_LINES` sets how many events are printed for a failure, or for a single seed that
@@ -33,18 +34,23 @@ mod network;
 mod network_profile;
 mod operator;
 mod record_log;
+mod recording;
 mod replaced_instance;
 mod restores;
 mod rollback;
+mod runner;
 mod runtime;
+mod settings;
+mod small;
 mod streams;
 mod tokens;
+mod trace;
+mod violation;
 mod watch;
 mod world;
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use a3_ports::Spawn;
@@ -54,6 +60,9 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use history::Tally;
+use runner::{Limits, Run};
+use settings::Settings;
+use violation::Verdict;
 use world::World;
 
 /// The same allocator as in production. The system allocator would cost a fifth of the run time.
@@ -76,8 +85,8 @@ const TOPOLOGY_STORM_SECS: Range<u64> = 6..14;
 const REPLACEMENT_STORM_SECS: Range<u64> = 86..90;
 /// Tombstones must outlive the grace period before they can be purged.
 const PURGE_STORM_SECS: Range<u64> = 20..60;
-/// The number of trace lines that a failure prints, unless `SIM_LINES` sets it.
-const DEFAULT_TRACE_LINES: usize = 160;
+/// Far beyond what the longest runs need, even in a debug build on a busy machine.
+const LIMITS: Limits = Limits { virtual_time: Duration::from_secs(2 * 3600), stall_secs: 120 };
 
 /// Events that must occur in the covering seeds, because an uneventful run passes every check.
 const REQUIRED_EVENTS: &[&str] = &[
@@ -140,26 +149,9 @@ const REQUIRED_EVENTS: &[&str] = &[
     "upgrade: the features were enabled",
 ];
 
-struct Run {
-    verdict: Result<(), String>,
-    tally: Tally,
-    trace: Vec<String>,
-}
-
 /// Runs one seed: bootstrap, storm, recovery and checks.
 fn run(seed: u64, traced: bool) -> Run {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_time()
-        .start_paused(true)
-        .build()
-        .unwrap();
-    runtime.block_on(async {
-        let world = World::new(seed, traced);
-        let verdict = simulate(&world).await;
-        world.close();
-
-        Run { verdict, tally: world.history.tally(), trace: world.trace.lines() }
-    })
+    runner::run(Settings::draw(seed), traced, LIMITS, simulate)
 }
 
 fn storm_secs(world: &World) -> Range<u64> {
@@ -180,7 +172,7 @@ fn storm_secs(world: &World) -> Range<u64> {
     }
 }
 
-async fn simulate(world: &Arc<World>) -> Result<(), String> {
+async fn simulate(world: &Arc<World>) -> Verdict {
     clocks::skew_before_start(world);
     let lost_at = restores::lost_cluster_time(world);
     world.bootstrap().await?;
@@ -257,10 +249,7 @@ fn has_watches(world: &World) -> bool {
 }
 
 /// Runs the scenarios that need a healthy cluster to start from.
-async fn run_phases_after_recovery(
-    world: &Arc<World>,
-    clocks_corrected_at: Instant,
-) -> Result<(), String> {
+async fn run_phases_after_recovery(world: &Arc<World>, clocks_corrected_at: Instant) -> Verdict {
     if degradation::is_enabled(world.seed) {
         degradation::run(world, clocks_corrected_at).await?;
         recover_and_check(world).await?;
@@ -278,7 +267,7 @@ async fn run_phases_after_recovery(
 }
 
 /// Clears all faults, waits for the cluster to recover, and runs every check.
-async fn recover_and_check(world: &World) -> Result<(), String> {
+async fn recover_and_check(world: &World) -> Verdict {
     world.heal().await?;
     if has_watches(world) {
         sleep(watch::CATCH_UP_DELAY).await;
@@ -286,27 +275,24 @@ async fn recover_and_check(world: &World) -> Result<(), String> {
     checks::all(world).await
 }
 
-/// Returns the range in `SIM_SEEDS`, or the default range if the variable is not set.
-fn seeds() -> Range<u64> {
-    let Ok(wanted) = std::env::var("SIM_SEEDS") else { return SEEDS };
-    let parsed = wanted.split_once("..").and_then(|(a, b)| Some(a.parse().ok()?..b.parse().ok()?));
-    parsed.unwrap_or_else(|| panic!("invalid SIM_SEEDS={wanted}; expected a range such as 0..200"))
-}
-
 /// Returns the filter of `SIM_ONLY`, which selects the seeds to run.
 fn seed_filter() -> fn(u64) -> bool {
+    fn world(seed: u64) -> Arc<World> {
+        World::new(Settings::draw(seed), false)
+    }
+
     match std::env::var("SIM_ONLY").as_deref() {
         Ok("changes") => |seed| changes::spare_count(seed) > 0,
-        Ok("clocks") => |seed| World::new(seed, false).clocks.is_some(),
-        Ok("succession") => |seed| World::new(seed, false).predecessor.is_some(),
-        Ok("aging") => |seed| rollback::is_enabled(&World::new(seed, false)),
-        Ok("availability") => |seed| availability::is_enabled(&World::new(seed, false)),
-        Ok("batches") => |seed| counters::has_batches(&World::new(seed, false)),
-        Ok("counters") => |seed| counters::is_enabled(&World::new(seed, false)),
-        Ok("crowds") => |seed| World::new(seed, false).has_contention(),
-        Ok("full") => |seed| full_disks::is_enabled(&World::new(seed, false)),
-        Ok("purges") => |seed| World::new(seed, false).grace.is_some(),
-        Ok("rivals") => |seed| faults::has_rival_proposers(&World::new(seed, false)),
+        Ok("clocks") => |seed| world(seed).clocks.is_some(),
+        Ok("succession") => |seed| world(seed).predecessor.is_some(),
+        Ok("aging") => |seed| rollback::is_enabled(&world(seed)),
+        Ok("availability") => |seed| availability::is_enabled(&world(seed)),
+        Ok("batches") => |seed| counters::has_batches(&world(seed)),
+        Ok("counters") => |seed| counters::is_enabled(&world(seed)),
+        Ok("crowds") => |seed| world(seed).has_contention(),
+        Ok("full") => |seed| full_disks::is_enabled(&world(seed)),
+        Ok("purges") => |seed| world(seed).grace.is_some(),
+        Ok("rivals") => |seed| faults::has_rival_proposers(&world(seed)),
         Ok("sickness") => degradation::is_enabled,
         Ok("imports") => imports::is_enabled,
         Ok("listings") => listing::is_enabled,
@@ -322,58 +308,24 @@ fn seed_filter() -> fn(u64) -> bool {
     }
 }
 
-/// Returns the tail of the trace. If the violation mentions a key, events about other keys are left
-/// out.
-fn transcript(trace: &[String], reason: &str) -> String {
-    let line_limit = std::env::var("SIM_LINES")
-        .ok()
-        .and_then(|lines| lines.parse().ok())
-        .unwrap_or(DEFAULT_TRACE_LINES);
-    let key = reason.find("Key(").and_then(|index| reason[index..].split_inclusive(')').next());
-    let is_relevant =
-        |line: &&String| key.is_none_or(|key| line.contains(key) || !line.contains("Key("));
-
-    let mut last: Vec<&str> =
-        trace.iter().rev().filter(is_relevant).take(line_limit).map(String::as_str).collect();
-    last.reverse();
-    last.join("\n")
-}
-
-/// Runs the seeds on two threads until one fails. Returns the lowest seed that failed, and the
-/// counted events.
+/// Runs the seeds until one fails. Returns the lowest seed that failed, and the counted events.
 fn run_all(seeds: Range<u64>) -> (Option<u64>, Tally) {
-    let next = AtomicU64::new(seeds.start);
-    let failed = AtomicU64::new(u64::MAX);
     let total = Mutex::new(Tally::new());
+    let is_selected = seed_filter();
 
-    let seed_filter = seed_filter();
-    let work = || loop {
-        let seed = next.fetch_add(1, Ordering::SeqCst);
-        if seed >= seeds.end || seed > failed.load(Ordering::SeqCst) {
-            return;
-        }
-        if !seed_filter(seed) {
-            continue;
+    let failure = runner::find_first(seeds, |seed| {
+        if !is_selected(seed) {
+            return None;
         }
 
-        let Run { verdict, tally, .. } = run(seed, false);
-        if verdict.is_err() {
-            failed.fetch_min(seed, Ordering::SeqCst);
-        }
-
+        let Run { world, verdict } = run(seed, false);
         let mut total = total.lock();
-        for (event, count) in tally {
+        for (event, count) in world.history.tally() {
             *total.entry(event).or_default() += count;
         }
-    };
-
-    std::thread::scope(|threads| {
-        threads.spawn(work);
-        work();
+        verdict.err()
     });
-
-    let failed = Some(failed.into_inner()).filter(|seed| *seed < u64::MAX);
-    (failed, total.into_inner())
+    (failure.map(|(seed, _)| seed), total.into_inner())
 }
 
 #[test]
@@ -384,8 +336,8 @@ fn same_seed_produces_the_same_trace() {
 fn check_replay(seeds: Range<u64>) {
     let mut covers_paxos = false;
     for seed in seeds {
-        let original = run(seed, true).trace;
-        let replay = run(seed, true).trace;
+        let original = run(seed, true).world.trace.lines();
+        let replay = run(seed, true).world.trace.lines();
         covers_paxos |= original.iter().any(|line| line.contains(" accepts "));
 
         let first_difference = original.iter().zip(&replay).position(|(a, b)| a != b);
@@ -410,7 +362,7 @@ fn more_seeds_produce_the_same_trace() {
 
 #[test]
 fn every_seed_holds() {
-    check_seeds(seeds());
+    check_seeds(runner::seeds_or(SEEDS));
 }
 
 #[test]
@@ -421,29 +373,33 @@ fn covering_seeds_hold_and_reach_all_events() {
 
 fn check_seeds(seeds: Range<u64>) {
     let (failed, tally) = run_all(seeds.clone());
+    if let Some(seed) = failed {
+        panic!("{}", explain_failure(seed));
+    }
+
     for (event, count) in &tally {
         println!("{count:>9} {event}");
     }
+    if std::env::var_os("SIM_LINES").is_some() && seeds.clone().count() == 1 {
+        println!("{}", run(seeds.start, true).world.trace.excerpt(None, &[None]));
+    }
 
-    let Some(seed) = failed else {
-        if std::env::var_os("SIM_LINES").is_some() && seeds.clone().count() == 1 {
-            println!("{}", transcript(&run(seeds.start, true).trace, ""));
-        }
+    let missing: Vec<&str> =
+        REQUIRED_EVENTS.iter().copied().filter(|event| !tally.contains_key(*event)).collect();
+    assert!(
+        seeds != COVERING_SEEDS || missing.is_empty(),
+        "these required events never occurred: {missing:?}"
+    );
+}
 
-        let missing: Vec<&str> =
-            REQUIRED_EVENTS.iter().copied().filter(|event| !tally.contains_key(*event)).collect();
-        assert!(
-            seeds != COVERING_SEEDS || missing.is_empty(),
-            "these required events never occurred: {missing:?}"
-        );
-        return;
-    };
-
-    let Run { verdict, trace, .. } = run(seed, true);
-    let reason = verdict.err().unwrap_or_else(|| {
+/// Runs a failing seed again, this time with a trace, and describes what led to the violation.
+fn explain_failure(seed: u64) -> String {
+    let Run { world, verdict } = run(seed, true);
+    let violation = verdict.err().unwrap_or_else(|| {
         "the failure did not recur on replay, so the run is not deterministic".into()
     });
-    let last = transcript(&trace, &reason);
+
+    let events = world.trace.excerpt(violation.key().as_deref(), &violation.times(&world.history));
     let replay = format!("SIM_SEEDS={seed}..{} cargo test --test sim every_seed_holds", seed + 1);
-    panic!("{last}\n\nseed {seed}: {reason}\n\nreplay it: {replay}");
+    format!("{events}\n\nseed {seed}: {violation}\n\nreplay it: {replay}")
 }

@@ -6,6 +6,7 @@ use a3_types::{Accepted, Hlc, Key, Record, Version};
 use parking_lot::Mutex;
 
 use crate::history::{HOUR_MS, text_of};
+use crate::violation::Violation;
 
 /// The content of a record.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -47,7 +48,7 @@ pub(crate) struct RecordLog {
     accepted: Mutex<BTreeSet<(Key, Version, StoredContent)>>,
     /// The version and checksum of the tombstone that will replace each expiring value.
     expiry_tombstones: Mutex<BTreeSet<(Key, Version, u64)>>,
-    conflicts: Mutex<Vec<String>>,
+    conflicts: Mutex<Vec<Violation>>,
     purged_tombstone: Mutex<BTreeMap<Key, (Version, Hlc)>>,
     /// Tombstones that an import may write over its own record: see [`Self::allow_retraction`].
     retractions: Mutex<BTreeSet<(Key, Version)>>,
@@ -68,9 +69,9 @@ impl RecordLog {
         // Each import writes a tombstone with its own time.
         let is_imported = self.is_retraction(key, record.version.expiry());
         if before != record && !(is_imported && before.is_tombstone() && record.is_tombstone()) {
-            self.conflicts.lock().push(format!(
-                "two different records share a version: {key:?} {before:?} {record:?}"
-            ));
+            let violation = Violation::new("agreement", "two different records share a version")
+                .with_details(format!("{key:?} {before:?} {record:?}"));
+            self.conflicts.lock().push(violation.happening_now());
         }
     }
 
@@ -127,7 +128,7 @@ impl RecordLog {
         self.expiry_tombstones.lock().clone()
     }
 
-    pub(crate) fn conflicts(&self) -> Vec<String> {
+    pub(crate) fn conflicts(&self) -> Vec<Violation> {
         self.conflicts.lock().clone()
     }
 

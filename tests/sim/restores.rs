@@ -47,7 +47,7 @@ pub(crate) async fn client(world: Arc<World>, lost_at: Hlc, deadline: Instant) {
             content: Content::value(format!("saved{number}")),
         };
         if let Err(violation) = race_restore_with_write(&world, &random, &line).await {
-            world.violations.lock().push(format!("{violation}: {:?}", line.key));
+            world.report(format!("{violation}: {:?}", line.key));
         }
     }
 }

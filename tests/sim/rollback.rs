@@ -91,9 +91,7 @@ impl World {
         let rolled_back =
             is_enabled(self) || self.operator.has_rolled_back(node.identity().instance);
         if !rolled_back && node.events(0).iter().any(|event| reports_rollback(&event.text)) {
-            self.violations
-                .lock()
-                .push(format!("{} reported a disk rollback that never happened", machine.number));
+            self.report(format!("{} reported a disk rollback that never happened", machine.number));
         }
     }
 }

@@ -1,7 +1,6 @@
 //! The runtime of a simulated node: a wall clock that may be wrong, seeded randomness, and tasks
-//! that die with their process. This module also contains the trace, which logs every event.
+//! that die with their process.
 
-use std::fmt::Display;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
@@ -16,38 +15,7 @@ use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
 /// The wall time at which the simulated world begins, in milliseconds.
-const EPOCH_MS: u64 = 1_700_000_000_000;
-
-/// A log with one line per event. It is normally disabled for speed, and a failing seed is run a
-/// second time to produce it.
-pub(crate) struct Trace {
-    enabled: bool,
-    started_at: Instant,
-    lines: Mutex<Vec<String>>,
-}
-
-impl Trace {
-    pub(crate) fn new(enabled: bool) -> Arc<Self> {
-        Arc::new(Self { enabled, started_at: Instant::now(), lines: Mutex::default() })
-    }
-
-    pub(crate) fn log(&self, event: impl Display) {
-        if !self.enabled {
-            return;
-        }
-        let time = self.started_at.elapsed();
-        self.lines.lock().push(format!("{:3}.{:03} {event}", time.as_secs(), time.subsec_millis()));
-    }
-
-    /// Converts an instant to the seconds shown in the trace.
-    pub(crate) fn seconds(&self, time: Instant) -> f64 {
-        (time - self.started_at).as_secs_f64()
-    }
-
-    pub(crate) fn lines(&self) -> Vec<String> {
-        self.lines.lock().clone()
-    }
-}
+pub(crate) const EPOCH_MS: u64 = 1_700_000_000_000;
 
 /// A wall clock: virtual time, plus the offset and the drift of this machine.
 pub(crate) struct SimClock {

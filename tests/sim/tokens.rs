@@ -17,6 +17,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
 use crate::runtime::SimRng;
+use crate::violation::Verdict;
 use crate::world::{Machine, World};
 use crate::{faults, rollback};
 
@@ -158,7 +159,7 @@ async fn thief(world: Arc<World>, tokens: Arc<Tokens>) {
                         let violation =
                             format!("{} accepts the revoked token {}", machine.socket, token.id.0);
                         world.trace.log(&violation);
-                        world.violations.lock().push(violation);
+                        world.report(violation);
                         return;
                     }
                     Err(TokenRejection::ListIncomplete) => {
@@ -180,7 +181,7 @@ fn may_trust_stale_disk(world: &World, machine: &Machine) -> bool {
 }
 
 /// Waits until all members agree on whether each token is revoked.
-pub(crate) async fn wait_for_agreement(world: &World, tokens: &Tokens) -> Result<(), String> {
+pub(crate) async fn wait_for_agreement(world: &World, tokens: &Tokens) -> Verdict {
     let created = tokens.all.lock().clone();
     let is_agreed = |token: &AccessToken| {
         let check_on =

@@ -6,15 +6,15 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use a3_node::{Node, Options, Ports};
-use a3_ports::{Entropy, PeerHandler, Spawn};
+use a3_ports::{Entropy, Spawn};
 use a3_types::{Key, NodeNum, Slot, TokenSeed, Version, majority};
 use futures_util::FutureExt;
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
-use crate::changes::{initial_rf, moving_slots, spare_count, zone};
+use crate::changes::{moving_slots, zone};
 use crate::clients::ClientState;
-use crate::clocks::{self, ClockLog};
+use crate::clocks::ClockLog;
 use crate::disk::{Disk, SimStore};
 use crate::healing::is_serving;
 use crate::history::History;
@@ -24,11 +24,13 @@ use crate::network::Network;
 use crate::network::peers::SimPeers;
 use crate::network::socket::Socket;
 use crate::network_profile::NetworkProfile;
-use crate::operator::{self, Operator};
+use crate::operator::Operator;
 use crate::record_log::RecordLog;
-use crate::replaced_instance::predecessor;
-use crate::runtime::{Process, SimClock, SimRng, Trace};
+use crate::runtime::{Process, SimClock, SimRng};
+use crate::settings::{MachineSettings, Settings};
 use crate::tokens;
+use crate::trace::Trace;
+use crate::violation::Violation;
 use crate::watch::WatchLog;
 
 /// The machine that a node runs on. Its disk and clock survive restarts of the process.
@@ -94,6 +96,7 @@ pub(crate) struct World {
     pub(crate) watch_log: Mutex<Option<WatchLog>>,
     /// The time between two rounds of anti-entropy.
     anti_entropy_interval: Duration,
+    pub(crate) request_timeout: Duration,
     /// The bootstrap members first, then the nodes that are not members at the start.
     pub(crate) machines: Vec<Machine>,
     founders: usize,
@@ -119,7 +122,7 @@ pub(crate) struct World {
     /// For each node and key, the highest version whose acknowledgement reached a client.
     acknowledged: Mutex<BTreeMap<(NodeNum, Key), Version>>,
     /// Violations that were found during the run.
-    pub(crate) violations: Mutex<Vec<String>>,
+    pub(crate) violations: Mutex<Vec<Violation>>,
     /// Owns the tasks that run clients and inject faults.
     pub(crate) harness: Arc<Process>,
     pub(crate) profile: NetworkProfile,
@@ -127,76 +130,37 @@ pub(crate) struct World {
 }
 
 impl World {
-    #[expect(clippy::too_many_lines, reason = "keeps the order of the random draws in one place")]
-    pub(crate) fn new(seed: u64, traced: bool) -> Arc<Self> {
-        let random = SimRng::new(seed, 0);
-        let rf = initial_rf(seed).unwrap_or(*random.pick(&[1, 2, 2, 3, 3, 3, 5]));
-        let nodes = random.between(u64::from(rf.max(2)), 5) as u16;
-        let linearizable_per_mille = *random.pick(&[0, 1000, 1000, 500, 800, 900]);
-
-        // Purges use their own random stream so that they do not affect the other runs.
-        let purging = SimRng::new(seed, 3);
-        let purges = purging.below(4) == 0 || operator::is_enabled(seed);
-        let grace = purges.then(|| Duration::from_secs(*purging.pick(&[4, 8, 15])));
-
-        let skew_limit_ms = if grace.is_some() { 500 } else { 4_000 };
-        let skew_ms = skew_limit_ms.min(*random.pick(&[0, 50, 500, 4_000]));
-        let clock_skew_max = Duration::from_secs(*random.pick(&[300, 300, 300, 2]));
-        let clocks = (clocks::is_enabled(seed) && spare_count(seed) == 0).then(ClockLog::default);
+    pub(crate) fn new(settings: Settings, traced: bool) -> Arc<Self> {
+        let Settings { seed, sql, sync_ms, .. } = settings;
         let trace = Trace::new(traced);
-        let record_log = Arc::new(RecordLog::new(clocks.is_none()));
-        let skew_ms = if clocks.is_some() { clocks::NORMAL_SKEW_MS } else { skew_ms };
-        let clock_skew_max = if clocks.is_some() { clocks::SKEW_MAX } else { clock_skew_max };
+        trace.log(&settings);
+        let record_log = Arc::new(RecordLog::new(!settings.has_wrong_clocks));
 
-        let sync_ms = *random.pick(&[1, 4, 40]);
-        let sql = random.below(10) == 0;
-        let anti_entropy_interval = Duration::from_secs(*random.pick(&[2, 30]));
-        let expiring_per_mille = *random.pick(&[0, 0, 200, 600]);
-
-        let machine = |number: NodeNum, socket: Socket, start_count: u64| {
-            let offset_ms = random.between(0, 2 * skew_ms) as i64 - skew_ms as i64;
+        let machine = |&MachineSettings { number, socket, clock_offset_ms, start_count }| {
             let random = SimRng::new(seed, 100 + start_count + u64::from(number.0));
             let disk =
                 Disk::new(number, socket, sql, sync_ms, random, record_log.clone(), trace.clone());
-            Machine::new(number, socket, disk, offset_ms, start_count)
+            Machine::new(number, socket, disk, clock_offset_ms, start_count)
         };
-        let numbers = (1..=nodes + spare_count(seed)).map(NodeNum);
-        let mut machines: Vec<Machine> =
-            numbers.map(|number| machine(number, Socket::of(number), 0)).collect();
+        let machines = settings.machines.iter().map(machine).collect();
 
-        let profile =
-            NetworkProfile::draw(seed, &random, grace.map(|_| &*purging), clocks.is_some());
-        let predecessor = predecessor(seed, nodes)
-            .filter(|_| rf >= 3 && spare_count(seed) == 0 && clocks.is_none());
-        // The successor shares its node number, so it needs an offset to get its own random stream.
-        machines
-            .extend(predecessor.map(|number| machine(number, Socket::second_of(number), 1_000)));
-
-        let network = Network::new(SimRng::new(seed, 1), trace.clone());
-        trace.log(format_args!(
-            "{} nodes ({nodes} founding), rf {rf}, {linearizable_per_mille}/1000 \
-             requests linearizable, \
-             {expiring_per_mille}/1000 values expire, clock skew up to {skew_ms} ms \
-             (limit {clock_skew_max:?}), syncs up to {sync_ms} ms, sql {sql}, \
-             grace period {grace:?}, {profile:?}",
-            machines.len()
-        ));
         Arc::new(Self {
             seed,
-            rf,
-            linearizable_per_mille,
-            expiring_per_mille,
-            clock_skew_max,
-            clocks,
-            grace,
+            rf: settings.rf,
+            linearizable_per_mille: settings.linearizable_per_mille,
+            expiring_per_mille: settings.expiring_per_mille,
+            clock_skew_max: settings.clock_skew_max,
+            clocks: settings.has_wrong_clocks.then(ClockLog::default),
+            grace: settings.grace,
             lists: Mutex::default(),
             watch_log: Mutex::default(),
-            anti_entropy_interval,
+            anti_entropy_interval: settings.anti_entropy_interval,
+            request_timeout: settings.request_timeout,
             machines,
-            founders: usize::from(nodes),
-            predecessor,
-            network,
-            random,
+            founders: usize::from(settings.founders),
+            predecessor: settings.predecessor,
+            network: Network::new(SimRng::new(seed, 1), trace.clone()),
+            random: settings.random,
             trace,
             history: History::default(),
             record_log,
@@ -209,7 +173,7 @@ impl World {
             acknowledged: Mutex::default(),
             violations: Mutex::default(),
             harness: Process::new(),
-            profile,
+            profile: settings.profile,
             operator: Operator::default(),
         })
     }
@@ -223,9 +187,9 @@ impl World {
         self.check_durability(machine);
 
         let options = self.node_options(machine);
-
+        let peers = SimPeers::new(&self.network, machine.number, machine.socket, &process);
         let ports = Ports {
-            peers: SimPeers::new(&self.network, machine.number, machine.socket, &process),
+            peers: machine.recorded_peers(peers),
             store: SimStore::open(machine.disk.clone(), machine.clock.clone(), process.clone()),
             clock: machine.clock.clone(),
             entropy: SimRng::new(self.seed, u64::from(machine.number.0) << 32 | start_count),
@@ -233,7 +197,11 @@ impl World {
         };
 
         let node = Node::start(options, ports).await.expect("the simulated store always opens");
-        self.network.connect(machine.socket, node.clone() as Arc<dyn PeerHandler>, process.clone());
+        self.network.connect(
+            machine.socket,
+            machine.recorded_handler(node.clone()),
+            process.clone(),
+        );
 
         process.spawn(self.exit_on_restart_request(machine, &node, &process).boxed());
         *machine.process.lock() = Some((node.clone(), process.clone()));
@@ -321,20 +289,25 @@ impl World {
         }
     }
 
-    /// Starts the founding members and waits until they all serve requests.
+    /// Starts the cluster, chooses the keys, and makes the network unreliable.
     pub(crate) async fn bootstrap(&self) -> Result<(), String> {
+        self.start_founders().await?;
+
+        let (node, _) = self.machines[0].node().ok_or("the first node is down after bootstrap")?;
+        self.choose_keys(&node)?;
+        self.network.set_profile(self.profile);
+        Ok(())
+    }
+
+    /// Starts the founding members and waits until they all serve requests.
+    pub(crate) async fn start_founders(&self) -> Result<(), String> {
         for machine in &self.machines[..self.founders] {
             self.start(machine).await;
         }
         self.wait_until("every node is serving", || {
             self.machines[..self.founders].iter().all(is_serving)
         })
-        .await?;
-
-        let (node, _) = self.machines[0].node().ok_or("the first node is down after bootstrap")?;
-        self.choose_keys(&node)?;
-        self.network.set_profile(self.profile);
-        Ok(())
+        .await
     }
 
     /// Chooses one to three keys, which share a slot in half of the runs. If the topology will
@@ -358,10 +331,16 @@ impl World {
             }
         }
 
+        self.set_keys(all, TokenSeed::for_cluster(cluster))
+    }
+
+    pub(crate) fn set_keys(&self, all: Vec<Key>, token_seed: TokenSeed) -> Result<(), String> {
         for machine in &self.machines {
-            *machine.disk.watched.lock() = all.iter().map(slot).collect();
+            *machine.disk.watched.lock() =
+                all.iter().map(|key| key.token(token_seed).slot()).collect();
         }
-        let keys = Keys { all, token_seed: TokenSeed::for_cluster(cluster) };
+
+        let keys = Keys { all, token_seed };
         self.keys.set(keys).map_err(|_| "the cluster was bootstrapped twice".to_owned())
     }
 
@@ -446,11 +425,12 @@ impl World {
             self.acknowledged.lock().iter().filter(|((n, _), _)| *n == machine.number)
         {
             if self.stored_version(machine, key, false) < Some(*version) {
-                let lost = format!(
-                    "durability violated: {node} lost acknowledged {version:?} of \
-                     {key:?} in a crash"
-                );
-                self.violations.lock().push(lost);
+                let lost = Violation::new(
+                    "durability",
+                    format!("{node} lost an acknowledged write in a crash"),
+                )
+                .with_details(format!("{version:?} of {key:?}"));
+                self.report(lost);
             }
         }
     }
@@ -503,6 +483,11 @@ impl World {
         let floors =
             self.machines.iter().filter_map(|machine| Some(machine.disk.floor(self.slot(key)?)));
         floors.max().unwrap_or_default()
+    }
+
+    /// Notes a violation that has just happened. The run continues, and fails in its checks.
+    pub(crate) fn report(&self, violation: impl Into<Violation>) {
+        self.violations.lock().push(violation.into().happening_now());
     }
 
     /// Advances the logical clock and returns the new time.

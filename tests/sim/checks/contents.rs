@@ -9,6 +9,7 @@ use a3_types::{Level, Version};
 use super::{Verdict, expect_none};
 use crate::history::{Operation, Response};
 use crate::record_log::{Contents, StoredContent};
+use crate::violation::Violation;
 use crate::world::World;
 
 pub(super) fn all(world: &World, history: &[Operation]) -> Verdict {
@@ -63,7 +64,11 @@ fn responses_match_disks(world: &World, history: &[Operation], contents: &Conten
             }),
         };
         if !agrees {
-            return Err(format!("no disk ever stored this version with this value: {op}"));
+            return Err(Violation::new(
+                "integrity",
+                "no disk ever stored this version with this value",
+            )
+            .shown_by([op]));
         }
     }
     Ok(())
@@ -87,7 +92,12 @@ fn restamps_are_justified(history: &[Operation], contents: &Contents) -> Verdict
         };
         let allowed = if op.request.level == Level::Linearizable { 1 } else { 2 };
         if versions.len() > allowed {
-            return Err(format!("a write has more than {allowed} version(s), {versions:?}: {op}"));
+            return Err(Violation::new(
+                "at-most-once execution",
+                "a write was stored under too many versions",
+            )
+            .shown_by([op])
+            .with_details(format!("{versions:?}")));
         }
 
         let (Some(first), Some(second)) = (versions.first(), versions.iter().nth(1)) else {
@@ -99,9 +109,12 @@ fn restamps_are_justified(history: &[Operation], contents: &Contents) -> Verdict
         if !purged
             && !between.into_iter().any(|((_, version), _)| !version.has_same_base_write(first))
         {
-            return Err(format!(
-                "a write was restamped from {first:?} to {second:?} without a conflict: {op}"
-            ));
+            return Err(Violation::new(
+                "at-most-once execution",
+                "a write was restamped without a conflict",
+            )
+            .shown_by([op])
+            .with_details(format!("from {first:?} to {second:?}")));
         }
     }
     Ok(())
@@ -145,8 +158,30 @@ fn rejected_writes_are_not_stored(
     };
     expect_none(
         history.iter().filter(is_violation),
+        "atomicity",
         "a write reported as not applied reached a disk",
     )
+}
+
+/// Checks the part of [`rejected_writes_are_not_stored`] that clients can observe.
+pub(super) fn rejected_writes_are_not_read(history: &[Operation]) -> Verdict {
+    let mut attempts_by_value: BTreeMap<&str, Vec<&Operation>> = BTreeMap::new();
+    for op in history {
+        if let Some(text) = op.request.text() {
+            attempts_by_value.entry(text).or_default().push(op);
+        }
+    }
+
+    for read in history {
+        if let Response::Found { text: Some(text), .. } = &read.response
+            && let Some(attempts) = attempts_by_value.get(text.as_str())
+            && attempts.iter().all(|attempt| attempt.had_no_effect())
+        {
+            let explanation = "a read returned a write that was reported as not applied";
+            return Err(Violation::new("atomicity", explanation).shown_by([attempts[0], read]));
+        }
+    }
+    Ok(())
 }
 
 fn rejected_touches_are_not_stored(history: &[Operation], contents: &Contents) -> Verdict {
@@ -163,12 +198,13 @@ fn rejected_touches_are_not_stored(history: &[Operation], contents: &Contents) -
     };
     expect_none(
         history.iter().filter(is_violation),
+        "atomicity",
         "a touch reported as not applied reached a disk",
     )
 }
 
 /// Checks that no read returns a value before its write began.
-fn reads_follow_writes(history: &[Operation]) -> Verdict {
+pub(super) fn reads_follow_writes(history: &[Operation]) -> Verdict {
     let mut started_at: BTreeMap<&str, u64> = BTreeMap::new();
     for op in history {
         if let Some(text) = op.request.text() {
@@ -185,6 +221,7 @@ fn reads_follow_writes(history: &[Operation]) -> Verdict {
     };
     expect_none(
         history.iter().filter(is_violation),
+        "integrity",
         "a read returned a value that had not been written",
     )
 }

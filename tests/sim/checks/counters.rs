@@ -7,6 +7,7 @@ use a3_types::{Key, UpdateError, Version};
 
 use super::Verdict;
 use crate::counters::{Attempt, Counters, UpdateResult, last_value};
+use crate::violation::{Violation, When};
 use crate::world::World;
 
 /// All attempts of one update, combined.
@@ -43,11 +44,12 @@ pub(crate) async fn all(world: &World, counters: &Counters) -> Verdict {
     let final_value =
         final_value.map_err(|_| format!("the final value of {counter:?} is not a number"))?;
     check_totals(world, &additions, counters.max, final_value)
-        .map_err(|reason| format!("{counter:?}: {reason}"))?;
+        .map_err(|violation| violation.with_details(format!("in {counter:?}")))?;
 
     let merges = requests(world, &attempts, object)?;
     let final_value = last_value(world, object).await?;
-    check_merges(world, &merges, &final_value).map_err(|reason| format!("{object:?}: {reason}"))?;
+    check_merges(world, &merges, &final_value)
+        .map_err(|violation| violation.with_details(format!("in {object:?}")))?;
 
     // Only the last version of a ballot is accepted.
     let accepted = world.record_log.ever_accepted().into_iter().filter(|(key, ..)| key == counter);
@@ -59,6 +61,10 @@ pub(crate) async fn all(world: &World, counters: &Counters) -> Verdict {
         world.history.count("counters: batched increments shared a ballot");
     }
     Ok(())
+}
+
+fn violation_by(attempt: &Attempt, explanation: String) -> Violation {
+    Violation::from(explanation).at(When::Tick(attempt.finished_at))
 }
 
 /// Whether two attempts were sent in one batch and applied in one ballot.
@@ -73,7 +79,7 @@ fn requests<'a>(
     world: &World,
     attempts: &'a [Attempt],
     key: &Key,
-) -> Result<Vec<Request<'a>>, String> {
+) -> Result<Vec<Request<'a>>, Violation> {
     let mut by_name: BTreeMap<&str, Vec<&Attempt>> = BTreeMap::new();
     for attempt in attempts.iter().filter(|a| a.key == *key && a.result != UpdateResult::Rejected) {
         by_name.entry(&attempt.name).or_default().push(attempt);
@@ -85,8 +91,11 @@ fn requests<'a>(
         let attempt = *finals.next().unwrap_or(&same_id[0]);
         for retry in finals {
             if !is_valid_retry(&attempt.result, &retry.result) {
-                return Err(format!(
-                    "idempotency violated: a retry's result differs:\n  {attempt:?}\n  {retry:?}"
+                return Err(violation_by(
+                    retry,
+                    format!(
+                        "idempotency violated: a retry's result differs:\n  {attempt:?}\n  {retry:?}"
+                    ),
                 ));
             }
             world.history.count("counters: a retry returned the same result");
@@ -113,17 +122,23 @@ fn check_totals(world: &World, additions: &[Request<'_>], max: i64, final_value:
     for request in additions {
         if let UpdateResult::Unfit(error) = request.attempt.result {
             if error != (UpdateError::OutOfRange { counter: max }) || final_value != max {
-                return Err(format!(
-                    "wrongly rejected increment (final value {final_value}, limit \
+                return Err(violation_by(
+                    request.attempt,
+                    format!(
+                        "wrongly rejected increment (final value {final_value}, limit \
                      {max}): {request:?}"
+                    ),
                 ));
             }
             if let Some(later) =
                 additions.iter().find(|r| request.is_before(r) && r.applied().is_some())
             {
-                return Err(format!(
-                    "an increment succeeded after the limit was reached:\n  \
+                return Err(violation_by(
+                    later.attempt,
+                    format!(
+                        "an increment succeeded after the limit was reached:\n  \
                      {request:?}\n  {later:?}"
+                    ),
                 ));
             }
             world.history.count("counters: out of range");
@@ -135,15 +150,21 @@ fn check_totals(world: &World, additions: &[Request<'_>], max: i64, final_value:
         let started_count =
             additions.iter().filter(|r| r.may_be_applied() && !request.is_before(r)).count();
         if !(1..=final_value.min(started_count as i64)).contains(&sum) {
-            return Err(format!(
-                "impossible total ({started_count} increments, final value \
+            return Err(violation_by(
+                request.attempt,
+                format!(
+                    "impossible total ({started_count} increments, final value \
                  {final_value}): {request:?}"
+                ),
             ));
         }
 
         if let Some(other) = by_sum.insert(sum, request) {
-            return Err(format!(
-                "lost update: two increments returned the same total:\n  {other:?}\n  {request:?}"
+            return Err(violation_by(
+                request.attempt,
+                format!(
+                    "lost update: two increments returned the same total:\n  {other:?}\n  {request:?}"
+                ),
             ));
         }
         world.history.count("counters: added");
@@ -154,8 +175,11 @@ fn check_totals(world: &World, additions: &[Request<'_>], max: i64, final_value:
             higher.is_before(lower) || higher.applied().map(|a| a.0) <= lower.applied().map(|a| a.0)
         };
         if let Some(higher) = by_sum.range(sum + 1..).map(|(_, r)| *r).find(is_wrong) {
-            return Err(format!(
-                "the totals contradict real-time or version order:\n  {higher:?}\n  {lower:?}"
+            return Err(violation_by(
+                lower.attempt,
+                format!(
+                    "the totals contradict real-time or version order:\n  {higher:?}\n  {lower:?}"
+                ),
             ));
         }
     }
@@ -166,7 +190,8 @@ fn check_totals(world: &World, additions: &[Request<'_>], max: i64, final_value:
     if final_value > possible.min(max) {
         return Err(format!(
             "the final value {final_value} is too high for {possible} increments with limit {max}"
-        ));
+        )
+        .into());
     }
     Ok(())
 }
@@ -203,13 +228,16 @@ fn check_fields(
             (None, _) => true,
         };
         if !is_right {
-            return Err(format!(
-                "{object}, returned by {made_by:?}, is inconsistent with this merge:\n  {request:?}"
+            return Err(violation_by(
+                made_by.map_or(request, |(_, maker)| maker).attempt,
+                format!(
+                    "{object}, returned by {made_by:?}, is inconsistent with this merge:\n  {request:?}"
+                ),
             ));
         }
     }
 
     names
         .first()
-        .map_or(Ok(()), |name| Err(format!("the rejected merge {name} appears in {object}")))
+        .map_or(Ok(()), |name| Err(format!("the rejected merge {name} appears in {object}").into()))
 }

@@ -11,6 +11,7 @@ use tokio::time::{Instant, sleep};
 
 use super::Verdict;
 use crate::history::{Action, Operation, Response};
+use crate::violation::{Violation, When};
 use crate::world::World;
 
 /// How often to try for a read that reaches every replica.
@@ -20,6 +21,15 @@ fn lost_disks(world: &World) -> usize {
     usize::from(world.wiped().is_some())
 }
 
+/// Restates [`Level::replies_needed`], because a mistake there must not weaken the checks as well.
+fn copies_promised(level: Level, replicas: usize) -> usize {
+    match level {
+        Level::One => replicas.min(1),
+        Level::Quorum | Level::Linearizable => replicas / 2 + 1,
+        Level::All => replicas,
+    }
+}
+
 /// Checks that each receipt lists enough distinct disks for its consistency level, and that at
 /// least that many disks really held the write.
 pub(super) fn receipts_meet_level(world: &World, history: &[Operation]) -> Verdict {
@@ -27,7 +37,7 @@ pub(super) fn receipts_meet_level(world: &World, history: &[Operation]) -> Verdi
         let Some(receipt) = op.receipt() else { continue };
         // While the replication factor changes, its value at the time of the write is unknown here.
         let replicas = if world.changes_topology() { 1 } else { world.replicas(op.key()) };
-        let needed = op.request.level.replies_needed(replicas);
+        let needed = copies_promised(op.request.level, replicas);
         let holders = receipt.hinted.iter().map(|(_, holder)| holder);
         let listed: BTreeSet<&NodeNum> = receipt.acked.iter().chain(holders).collect();
 
@@ -38,10 +48,11 @@ pub(super) fn receipts_meet_level(world: &World, history: &[Operation]) -> Verdi
         if listed.len() < needed || op.disks + world.missing_copies_allowed(op) < needed {
             let listed = listed.len();
             let disks = op.disks;
-            return Err(format!(
-                "write quorum not met: {needed} copies required, {listed} listed, \
-                 {disks} stored: {op}"
-            ));
+            return Err(Violation::new(
+                "write quorum",
+                format!("{needed} copies required, {listed} listed, {disks} stored"),
+            )
+            .shown_by([op]));
         }
     }
     Ok(())
@@ -59,7 +70,7 @@ pub(super) fn acknowledged_writes_are_durable(world: &World, history: &[Operatio
         let replicas = world.replicas(write.key());
         let (version, needed) = match (&write.response, write.outcome()) {
             (Response::Wrote(receipt), _) => {
-                (receipt.version, write.request.level.replies_needed(replicas))
+                (receipt.version, copies_promised(write.request.level, replicas))
             }
             (Response::Imported, _) | (_, Some(Outcome::Applied)) => {
                 match original_version(world, write) {
@@ -73,10 +84,13 @@ pub(super) fn acknowledged_writes_are_durable(world: &World, history: &[Operatio
         let copies = world.copies(write.key());
         let kept = copies.iter().filter(|copy| **copy >= Some(version)).count();
         if kept + lost_disks(world) < needed {
-            return Err(format!(
-                "durability violated: an acknowledged write is on {kept} of the {needed} required \
-                 disks, which hold {copies:?}\n  {write}"
-            ));
+            return Err(Violation::new(
+                "durability",
+                format!("an acknowledged write is on {kept} of the {needed} required disks"),
+            )
+            .shown_by([write])
+            .with_details(format!("the disks hold {copies:?}"))
+            .at(When::EndOfRun));
         }
     }
     Ok(())
@@ -98,9 +112,12 @@ pub(super) fn hashes_match_rows(world: &World) -> Verdict {
     for machine in &world.machines {
         for slot in world.slots() {
             if !machine.disk.hashes_match_rows(slot) {
-                return Err(format!(
-                    "the Merkle tree for {slot} on {} does not match its rows",
-                    machine.number
+                return Err(Violation::new(
+                    "convergence",
+                    format!(
+                        "the Merkle tree for {slot} on {} does not match its rows",
+                        machine.number
+                    ),
                 ));
             }
         }
@@ -165,9 +182,12 @@ pub(super) async fn read_repair_converges(world: &World, key: &Key) -> Verdict {
         version == newest || expires_at_ms.is_some() && version == newest.map(|v| v.expiry())
     };
     if !is_newest_or_its_expiry(found) {
-        return Err(format!(
-            "stale read: reading all replicas of {key:?} returned {found:?}, but \
+        return Err(Violation::new(
+            "convergence",
+            format!(
+                "reading all replicas of {key:?} returned {found:?}, but \
              they hold {before:?}"
+            ),
         ));
     }
 
@@ -175,7 +195,10 @@ pub(super) async fn read_repair_converges(world: &World, key: &Key) -> Verdict {
     sleep(Duration::from_secs(1)).await;
     let after = world.copies(key);
     if after.iter().any(|copy| !is_newest_or_its_expiry(*copy)) {
-        return Err(format!("read repair left stale replicas of {key:?}: {after:?}"));
+        return Err(Violation::new(
+            "convergence",
+            format!("read repair left stale replicas of {key:?}: {after:?}"),
+        ));
     }
     Ok(())
 }
@@ -189,7 +212,8 @@ pub(super) fn no_superseded_values_remain(world: &World) -> Verdict {
             return Err(format!(
                 "{} keeps an old value of {key:?} in its register",
                 machine.socket
-            ));
+            )
+            .into());
         }
     }
     Ok(())

@@ -9,6 +9,7 @@ use a3_types::{Key, Version, majority};
 use super::Verdict;
 use super::events::Event;
 use crate::history::{Operation, Response};
+use crate::violation::Violation;
 use crate::world::World;
 
 pub(super) fn all(world: &World, history: &[Operation]) -> Verdict {
@@ -25,9 +26,11 @@ fn tombstones_match_values(world: &World) -> Verdict {
         if !expiry_tombstones.contains(&(key.clone(), *version, tombstone.checksum))
             && !world.record_log.is_retraction(key, *version)
         {
-            return Err(format!(
-                "an expiry tombstone does not match its value: {key:?} {tombstone:?}"
-            ));
+            return Err(Violation::new(
+                "convergence",
+                "an expiry tombstone does not match its value",
+            )
+            .with_details(format!("{key:?} {tombstone:?}")));
         }
     }
     Ok(())
@@ -43,7 +46,11 @@ fn reported_expiries_are_valid(world: &World, history: &[Operation]) -> Verdict 
             .iter()
             .any(|(key, version, _)| (key, *version) == (op.key(), tombstone));
         if !has_ttl && !world.record_log.is_retraction(op.key(), tombstone) {
-            return Err(format!("a value without a TTL was reported as expired: {op}"));
+            return Err(Violation::new(
+                "durability",
+                "a value without a TTL was reported as expired",
+            )
+            .shown_by([op]));
         }
 
         let needed = majority(world.replicas(op.key()));
@@ -52,9 +59,11 @@ fn reported_expiries_are_valid(world: &World, history: &[Operation]) -> Verdict 
             && op.strict_read().is_some()
             && disks + world.missing_copies_allowed(op) < needed
         {
-            return Err(format!(
-                "an expiry was reported with its tombstone on only {disks} of {needed} disks: {op}"
-            ));
+            return Err(Violation::new(
+                "quorum overlap",
+                format!("a reported expiry was on only {disks} of {needed} disks"),
+            )
+            .shown_by([op]));
         }
     }
     Ok(())
@@ -84,10 +93,11 @@ pub(super) fn expired_values_are_not_updated(events: &[Event<'_>]) -> Verdict {
 
         let mut later_events = events.iter().filter(|e| e.started_at > read.finished_at);
         if let Some(later) = later_events.find(|e| updates_expired_value(e.operation)) {
-            return Err(format!(
-                "a write updated a value that was already reported as expired:\n  {read}\n  {}",
-                later.operation
-            ));
+            return Err(Violation::new(
+                "linearizability",
+                "a write updated a value that was already reported as expired",
+            )
+            .shown_by([read, later.operation]));
         }
     }
     Ok(())

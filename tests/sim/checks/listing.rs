@@ -11,14 +11,19 @@ use super::Verdict;
 use super::events::Event;
 use super::order::observed_version;
 use crate::listing::List;
+use crate::violation::{Violation, When};
 use crate::world::World;
 
 pub(super) fn all(world: &World, events: &[Event<'_>]) -> Verdict {
     let lists = world.lists.lock().clone();
-    lists.iter().try_for_each(|list| check_listing(world, events, list))
+    for list in &lists {
+        check_listing(world, events, list)
+            .map_err(|reason| Violation::from(reason).at(When::Tick(list.started_at)))?;
+    }
+    Ok(())
 }
 
-fn check_listing(world: &World, events: &[Event<'_>], list: &List) -> Verdict {
+fn check_listing(world: &World, events: &[Event<'_>], list: &List) -> Result<(), String> {
     if !list.listed.is_sorted_by(|(a, _), (b, _)| a < b) {
         return Err(format!("a listing has unsorted or duplicate keys: {list:?}"));
     }

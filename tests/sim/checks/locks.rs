@@ -15,6 +15,7 @@ use tokio::time::Instant;
 use super::Verdict;
 use crate::clocks::{Attempt, ClockFault, NORMAL_SKEW_MS};
 use crate::history::{Action, Response};
+use crate::violation::{Violation, When};
 use crate::world::World;
 
 /// How early a value may expire, since even correct clocks differ slightly and replies take time.
@@ -32,10 +33,12 @@ pub(super) fn all(world: &World) -> Verdict {
     for attempt in attempts.iter() {
         let clocks_were_correct = !has_fault_during(&faults, attempt.sent_at, attempt.received_at);
         if clocks_were_correct && was_refused(attempt) {
-            return Err(format!(
-                "rejected for clock skew after {CORRECTION_DELAY:?} of correct clocks: {}",
-                describe(world, attempt)
-            ));
+            return Err(Violation::new(
+                "availability",
+                format!("rejected for clock skew after {CORRECTION_DELAY:?} of correct clocks"),
+            )
+            .with_details(describe(world, attempt))
+            .at(When::Time(attempt.received_at)));
         }
         check_expiry_time(world, attempt, &attempts, &faults)?;
     }
@@ -70,15 +73,18 @@ fn check_expiry_time(
         };
 
         let violation = match saw_lock_held(later, version) {
-            Some(true) if is_overdue() => "a lock was still held after its TTL",
-            Some(false) if is_premature() => "mutual exclusion violated: a lock expired early",
+            Some(true) if is_overdue() => {
+                Violation::new("liveness", "a lock was still held after its TTL")
+            }
+            Some(false) if is_premature() => {
+                Violation::new("mutual exclusion", "a lock expired early")
+            }
             _ => continue,
         };
-        return Err(format!(
-            "{violation}:\n  {}\n  {}",
-            describe(world, holder),
-            describe(world, later)
-        ));
+        return Err(violation
+            .with_details(describe(world, holder))
+            .with_details(describe(world, later))
+            .at(When::Time(later.received_at)));
     }
     Ok(())
 }

@@ -31,30 +31,45 @@ mod search;
 pub(crate) mod watch;
 
 use crate::history::{Operation, Response};
+use crate::violation::{Verdict, Violation};
 use crate::world::World;
 
-type Verdict = Result<(), String>;
+/// Runs the checks whose violations clients could notice by comparing their responses.
+pub(crate) fn visible_to_clients(world: &World, history: &[Operation]) -> Verdict {
+    every_request_finishes(history)?;
+    contents::reads_follow_writes(history)?;
+    contents::rejected_writes_are_not_read(history)?;
+    retries::all(history)?;
+
+    let events = events::of(history);
+    order::responses_are_ordered(history, &events)?;
+    expiry::expired_values_are_not_updated(&events)?;
+    linear::all(world, &events)
+}
+
+/// Runs the checks that look inside the nodes, and that hold even before the cluster has recovered.
+pub(crate) fn invariants(world: &World, history: &[Operation]) -> Verdict {
+    no_violations_during_run(world)?;
+    contents::all(world, history)?;
+    disks::receipts_meet_level(world, history)?;
+    expiry::all(world, history)?;
+    order::majority_writes_are_visible(&events::of(history))
+}
 
 /// Runs all checks on a recovered cluster.
 pub(crate) async fn all(world: &World) -> Verdict {
     let history = world.history.operations();
-    no_violations_during_run(world, &history)?;
+    visible_to_clients(world, &history)?;
+    invariants(world, &history)?;
 
-    contents::all(world, &history)?;
-    disks::receipts_meet_level(world, &history)?;
     disks::acknowledged_writes_are_durable(world, &history)?;
     disks::hashes_match_rows(world)?;
     disks::no_superseded_values_remain(world)?;
-    retries::all(&history)?;
-    expiry::all(world, &history)?;
     locks::all(world)?;
 
     let events = events::of(&history);
-    order::all(&history, &events)?;
-    expiry::expired_values_are_not_updated(&events)?;
     listing::all(world, &events)?;
     watch::misses_nothing(world, &events)?;
-    linear::all(world, &events)?;
 
     for key in world.keys() {
         disks::read_repair_converges(world, key).await?;
@@ -66,7 +81,8 @@ pub(crate) async fn all(world: &World) -> Verdict {
 /// they may lose several disks or even acknowledged writes.
 pub(crate) async fn for_operator_run(world: &World) -> Verdict {
     let history = world.history.operations();
-    no_violations_during_run(world, &history)?;
+    every_request_finishes(&history)?;
+    no_violations_during_run(world)?;
     let events = events::of(&history);
     order::versions_increase(&events)?;
     disks::hashes_match_rows(world)?;
@@ -86,12 +102,7 @@ pub(crate) async fn for_operator_run(world: &World) -> Verdict {
 }
 
 /// Returns the first violation that was found during the run.
-fn no_violations_during_run(world: &World, history: &[Operation]) -> Verdict {
-    expect_none(
-        history.iter().filter(|op| matches!(op.response, Response::Stuck)),
-        "liveness violated: a request never finished",
-    )?;
-
+fn no_violations_during_run(world: &World) -> Verdict {
     for machine in &world.machines {
         if let Some((node, _)) = machine.node() {
             world.check_no_false_rollback(machine, &node);
@@ -111,7 +122,19 @@ fn no_violations_during_run(world: &World, history: &[Operation]) -> Verdict {
         .map_or(Ok(()), Err)
 }
 
-/// Fails with `message` if `offenders` yields any operation.
-fn expect_none<'a>(mut offenders: impl Iterator<Item = &'a Operation>, message: &str) -> Verdict {
-    offenders.next().map_or(Ok(()), |operation| Err(format!("{message}: {operation}")))
+fn every_request_finishes(history: &[Operation]) -> Verdict {
+    let stuck = history.iter().filter(|op| matches!(op.response, Response::Stuck));
+    expect_none(stuck, "liveness", "a request never finished")
+}
+
+/// Fails if `offenders` yields any operation.
+fn expect_none<'a>(
+    mut offenders: impl Iterator<Item = &'a Operation>,
+    guarantee: &'static str,
+    explanation: &str,
+) -> Verdict {
+    match offenders.next() {
+        Some(operation) => Err(Violation::new(guarantee, explanation).shown_by([operation])),
+        None => Ok(()),
+    }
 }

@@ -11,12 +11,18 @@ use a3_types::{Key, Version};
 
 use super::Verdict;
 use super::events::Event;
-use crate::history::{Operation, Precondition};
+use crate::history::{Operation, Precondition, Response};
+use crate::violation::Violation;
 
 pub(super) fn all(history: &[Operation], events: &[Event<'_>]) -> Verdict {
+    responses_are_ordered(history, events)?;
+    majority_writes_are_visible(events)
+}
+
+/// Checks the rules that depend on the responses alone, and not on what the disks held.
+pub(super) fn responses_are_ordered(history: &[Operation], events: &[Event<'_>]) -> Verdict {
     sessions_are_monotonic(history)?;
     versions_follow_real_time(events)?;
-    majority_writes_are_visible(events)?;
     writes_match_preconditions(events)?;
     versions_are_unique(events)
 }
@@ -33,10 +39,11 @@ pub(super) fn versions_increase(events: &[Event<'_>]) -> Verdict {
                 && observed_version(op) >= Some(version)
         };
         if let Some((_, earlier)) = operations().find(is_above) {
-            return Err(format!(
-                "a write's version is not above an earlier one:\n  {earlier}\n  {}",
-                write.operation
-            ));
+            return Err(Violation::new(
+                "real-time order",
+                "a write's version is not above an earlier one",
+            )
+            .shown_by([earlier, write.operation]));
         }
     }
     Ok(())
@@ -67,9 +74,7 @@ fn sessions_are_monotonic(history: &[Operation]) -> Verdict {
         if let (Some(found), Some((version, before))) = (op.strict_read(), last.get(&session))
             && found < Some(*version)
         {
-            return Err(format!(
-                "monotonic reads or read-your-writes violated:\n  {before}\n  {op}"
-            ));
+            return Err(missed_version(before, op));
         }
 
         // Keep the maximum, because a retried write returns its original version.
@@ -84,22 +89,45 @@ fn sessions_are_monotonic(history: &[Operation]) -> Verdict {
 
 fn versions_follow_real_time(events: &[Event<'_>]) -> Verdict {
     match find_missed_version(events, observed_version) {
-        Some((_, earlier, later)) => Err(format!(
-            "real-time order violated: a request missed an earlier version:\n  {earlier}\n  {later}"
-        )),
+        Some((_, earlier, later)) => Err(missed_version(earlier, later)),
         None => Ok(()),
     }
 }
 
+/// Names the guarantee that is broken if `later` misses the version that `earlier` observed.
+fn missed_version(earlier: &Operation, later: &Operation) -> Violation {
+    let is_same_client = earlier.client == later.client;
+    let (guarantee, explanation) = match (&earlier.response, &later.response) {
+        (Response::Found { .. }, Response::Found { .. }) => (
+            if is_same_client { "monotonic reads" } else { "linearizability" },
+            "a read returned an older version than an earlier read",
+        ),
+        (Response::Wrote(_), Response::Found { .. }) => (
+            if is_same_client { "read-your-writes" } else { "linearizability" },
+            "a stale read missed an acknowledged write",
+        ),
+        (Response::Wrote(first), Response::Wrote(second)) if first.version == second.version => {
+            return shared_version(earlier, later);
+        }
+        (Response::Wrote(_), Response::Wrote(_)) => (
+            if is_same_client { "monotonic writes" } else { "linearizability" },
+            "an acknowledged write lost to an earlier one",
+        ),
+        _ => ("linearizability", "a request missed a version that an earlier one had observed"),
+    };
+    Violation::new(guarantee, explanation).shown_by([earlier, later])
+}
+
 /// Checks that a strict request sees or supersedes what a majority of the home replicas had on disk
 /// before it began.
-fn majority_writes_are_visible(events: &[Event<'_>]) -> Verdict {
+pub(super) fn majority_writes_are_visible(events: &[Event<'_>]) -> Verdict {
     match find_missed_version(events, |op| op.majority_version) {
-        Some((majority_version, earlier, later)) => Err(format!(
-            "quorum overlap violated: a majority had stored {majority_version:?} \
-             after\n  {earlier}\n  \
-             but it was missed by {later}"
-        )),
+        Some((majority_version, earlier, later)) => Err(Violation::new(
+            "quorum overlap",
+            "a request missed a version that a majority had stored",
+        )
+        .shown_by([earlier, later])
+        .with_details(format!("a majority had {majority_version:?} after the first request"))),
         None => Ok(()),
     }
 }
@@ -147,9 +175,11 @@ fn writes_match_preconditions(events: &[Event<'_>]) -> Verdict {
         let is_valid = is_valid && !(op.request.touch_ttl_ms().is_some() && receipt.created);
 
         if !is_valid || receipt.version.rmw == 0 || !receipt.version.rmw.is_multiple_of(2) {
-            return Err(format!(
-                "compare-and-swap violated: the result contradicts the precondition: {op}"
-            ));
+            return Err(Violation::new(
+                "compare-and-swap",
+                "a write's result contradicts its condition",
+            )
+            .shown_by([op]));
         }
     }
     Ok(())
@@ -162,8 +192,17 @@ fn versions_are_unique(events: &[Event<'_>]) -> Verdict {
     for op in events.iter().map(|e| e.operation) {
         let Some(receipt) = op.receipt() else { continue };
         if let Some(other) = by_version.insert((op.key(), receipt.version), op) {
-            return Err(format!("two writes were given the same version:\n  {other}\n  {op}"));
+            return Err(shared_version(other, op));
         }
     }
     Ok(())
+}
+
+fn shared_version(first: &Operation, second: &Operation) -> Violation {
+    let violation = if second.request.conditional.is_some() {
+        Violation::new("agreement", "two conditional writes succeeded on the same state")
+    } else {
+        Violation::new("uniqueness of versions", "two writes were given the same version")
+    };
+    violation.shown_by([first, second])
 }

@@ -9,6 +9,7 @@ use a3_types::{Key, Version};
 
 use super::Verdict;
 use crate::history::Operation;
+use crate::violation::Violation;
 
 /// A final result, which every retry must return.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,14 +47,12 @@ fn check_attempts_agree(same_id: &[&Operation]) -> Verdict {
             Some(_) if !same => {
                 Some("two different requests were executed with one Idempotency-Key")
             }
-            Some(result) if result != original => {
-                Some("idempotency violated: a retry's result differs")
-            }
+            Some(result) if result != original => Some("a retry's result differs"),
             _ if reused && same => Some("a retry was mistaken for a different request"),
             _ => None,
         };
-        if let Some(violation) = violation {
-            return Err(format!("{violation}:\n  {first}\n  {op}"));
+        if let Some(explanation) = violation {
+            return Err(Violation::new("idempotency", explanation).shown_by([first, *op]));
         }
     }
     Ok(())

@@ -7,6 +7,7 @@ use std::time::Duration;
 use super::Verdict;
 use super::events::Event;
 use crate::streams::{Stream, StrictWrite};
+use crate::violation::Violation;
 use crate::world::World;
 
 /// Clients are promised each change within 15 s, which includes time to resume on another node.
@@ -20,7 +21,9 @@ pub(super) fn misses_nothing(world: &World, events: &[Event<'_>]) -> Verdict {
         .iter()
         .find(|(key, version)| !contents.contains_key(&((*key).clone(), **version)))
     {
-        return Err(format!("a watch reported {version:?} of {key:?}, which was never stored"));
+        return Err(
+            format!("a watch reported {version:?} of {key:?}, which was never stored").into()
+        );
     }
 
     for event in events.iter().filter(|event| event.started_at > log.started_at) {
@@ -34,17 +37,17 @@ pub(super) fn misses_nothing(world: &World, events: &[Event<'_>]) -> Verdict {
         let reported = log.reported.get(event.operation.key());
         if reported < Some(&receipt.version) {
             let key = event.operation.key();
-            return Err(format!(
-                "a watch missed a write to {key:?}; it last reported {reported:?}:\n  {}",
-                event.operation
-            ));
+            return Err(Violation::from(format!(
+                "a watch missed a write to {key:?}; it last reported {reported:?}"
+            ))
+            .shown_by([event.operation]));
         }
     }
     Ok(())
 }
 
 /// Checks that a watch either reports each strict write in time or closes.
-pub(crate) fn reports_or_closes(stream: &Stream, writes: &[StrictWrite]) -> Verdict {
+pub(crate) fn reports_or_closes(stream: &Stream, writes: &[StrictWrite]) -> Result<(), String> {
     for StrictWrite { started_at, acknowledged, key, version } in writes {
         let due = *acknowledged + REPORT_TIMEOUT;
         let mut in_time = stream.changes.iter().filter(|(received_at, ..)| *received_at <= due);
@@ -61,7 +64,7 @@ pub(crate) fn reports_or_closes(stream: &Stream, writes: &[StrictWrite]) -> Verd
 }
 
 /// Checks that a client that keeps up receives each key's versions in ascending order.
-pub(crate) fn versions_ascend(stream: &Stream) -> Verdict {
+pub(crate) fn versions_ascend(stream: &Stream) -> Result<(), String> {
     let mut last = BTreeMap::new();
     for (_, key, version) in &stream.changes {
         if let Some(newer) = last.insert(key, version).filter(|before| *before > version) {

@@ -1,6 +1,6 @@
-//! Reports the effect of each request to the trace and the record log.
+//! Reports the effect of each request to the trace, the timeline and the record log.
 
-use a3_ports::{ReplicaReply, ReplicaRequest};
+use a3_ports::{DiskChangeReason, ReplicaReply, ReplicaRequest};
 
 use super::Disk;
 use crate::history::text_of;
@@ -13,6 +13,7 @@ impl Disk {
         let trace = &self.trace;
         match (request, reply) {
             (ReplicaRequest::Write { key, record }, ReplicaReply::Stored { .. }) => {
+                self.record_row(key, record, DiskChangeReason::Request);
                 self.record_log.stored(key, record);
                 trace.log(format_args!(
                     "{node} stores {key:?} {:?} {:?}",
@@ -21,6 +22,7 @@ impl Disk {
                 ));
             }
             (ReplicaRequest::Hint { target, key, record, counted }, ReplicaReply::Hinted) => {
+                self.record_hints();
                 self.record_log.stored(key, record);
                 trace.log(format_args!(
                     "{node} stores a hint of {key:?} {:?} for {target} counted={counted}",

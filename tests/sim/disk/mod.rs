@@ -9,20 +9,22 @@ mod backups;
 mod inspect;
 mod logging;
 mod purged;
+mod recording;
 mod rollback;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use a3_ports::{
-    ChangeLog, Clock, Entropy, Refusal, ReplicaReply, ReplicaRequest, SlotEntry, Spawn, StoreError,
-    Submission, Submissions,
+    ChangeLog, Clock, DiskChangeReason, Entropy, Refusal, ReplicaReply, ReplicaRequest, SlotEntry,
+    Spawn, StoreError, Submission, Submissions,
 };
 use a3_storage::{Engine, SyncMode};
+use a3_timeline::recording::Recorder;
 use a3_types::{Floor, Identity, InstanceId, Key, NodeNum, Record, Slot, Token, Topology, Vitals};
 use futures_util::FutureExt;
 use parking_lot::Mutex;
@@ -31,7 +33,9 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::network::socket::Socket;
 use crate::record_log::RecordLog;
-use crate::runtime::{Process, SimClock, SimRng, Trace};
+use crate::runtime::{Process, SimClock, SimRng};
+use crate::trace::Trace;
+use crate::violation::Violation;
 
 use a3_ports::testing::{DiskAccess, DiskState, MapRows, ModelStore, Rows, StoreFuture};
 use a3_storage::testing::SqlRows;
@@ -71,8 +75,8 @@ pub(crate) struct Disk {
     frozen: Mutex<Freeze>,
     /// Notified when a batch is on disk and not yet acknowledged.
     pub(crate) synced: Notify,
-    /// The maximum duration of most syncs, in milliseconds.
-    sync_ms: u64,
+    /// The maximum duration of most syncs, in milliseconds. With `None`, every sync takes 1 ms.
+    sync_ms: Option<u64>,
     random: Arc<SimRng>,
     record_log: Arc<RecordLog>,
     trace: Arc<Trace>,
@@ -82,7 +86,11 @@ pub(crate) struct Disk {
     /// The records of each backup of this disk, oldest first.
     backups: Mutex<Vec<Vec<(Token, SlotEntry)>>>,
     mark_history: Mutex<MarkHistory>,
-    older_than_purged: Mutex<Option<String>>,
+    older_than_purged: Mutex<Option<Violation>>,
+    /// The machine's recorder, if the run is being recorded for a timeline.
+    pub(crate) recorder: OnceLock<Arc<Recorder>>,
+    /// The hints that the timeline knows about, by target and key.
+    recorded_hints: Mutex<BTreeMap<(NodeNum, Key), Record>>,
 }
 
 impl Disk {
@@ -90,7 +98,7 @@ impl Disk {
         node: NodeNum,
         socket: Socket,
         sql: bool,
-        sync_ms: u64,
+        sync_ms: Option<u64>,
         random: Arc<SimRng>,
         record_log: Arc<RecordLog>,
         trace: Arc<Trace>,
@@ -114,6 +122,8 @@ impl Disk {
             backups: Mutex::default(),
             mark_history: Mutex::default(),
             older_than_purged: Mutex::default(),
+            recorder: OnceLock::new(),
+            recorded_hints: Mutex::default(),
         })
     }
 
@@ -164,11 +174,13 @@ impl Disk {
 
     /// Returns the duration of the next sync.
     fn sync_time(&self) -> Duration {
+        let Some(sync_ms) = self.sync_ms else { return Duration::from_millis(1) };
+
         let slow = self.random.per_mille(10);
         Duration::from_millis(if slow {
             20 + self.random.below(200)
         } else {
-            1 + self.random.below(self.sync_ms)
+            1 + self.random.below(sync_ms)
         })
     }
 
@@ -294,6 +306,7 @@ impl DiskAccess for SimStore {
                 disk.advance_mark(&mut content);
                 change(&mut content)
             };
+            disk.record_hints();
             sleep(Duration::from_millis(1)).await;
             Ok(changed)
         }
@@ -328,6 +341,10 @@ impl DiskAccess for SimStore {
 
     fn on_stored(&self, key: &Key, record: &Record) {
         self.disk.record_log.stored(key, record);
+
+        let is_expiry = record.version.is_expiry();
+        let reason = if is_expiry { DiskChangeReason::Expiry } else { DiskChangeReason::Transfer };
+        self.disk.record_row(key, record, reason);
     }
 
     fn on_purged(&self, (key, record, register): &SlotEntry) {

@@ -6,6 +6,7 @@
 use a3_ports::{ReplicaReply, ReplicaRequest};
 
 use super::Disk;
+use crate::violation::Violation;
 
 impl Disk {
     pub(super) fn check_against_purge(&self, request: &ReplicaRequest, reply: &ReplicaReply) {
@@ -29,12 +30,12 @@ impl Disk {
                 "resurrected data: {node} uses {row:?} of {key:?} after {purged:?} was purged"
             );
             self.trace.log(&violation);
-            self.older_than_purged.lock().get_or_insert(violation);
+            self.older_than_purged.lock().get_or_insert(Violation::from(violation).happening_now());
         }
     }
 
     /// Returns the first violation on this disk.
-    pub(crate) fn row_older_than_purged(&self) -> Option<String> {
+    pub(crate) fn row_older_than_purged(&self) -> Option<Violation> {
         self.older_than_purged.lock().clone()
     }
 }

@@ -9,6 +9,7 @@
 //! Messages are reordered more freely than they can be on the mesh's two streams.
 
 pub(crate) mod peers;
+pub(crate) mod script;
 pub(crate) mod socket;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,7 +30,9 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::network_profile::NetworkProfile;
-use crate::runtime::{Process, SimRng, Trace};
+use crate::runtime::{Process, SimRng};
+use crate::trace::Trace;
+use script::{Message, NetworkScript, Topic};
 use socket::Socket;
 
 /// The delay after which an old request arrives a second time, in milliseconds.
@@ -52,6 +55,8 @@ struct State {
     /// A node behind a firewall, which can call its peers but cannot be called.
     firewalled: Option<Socket>,
     profile: NetworkProfile,
+    /// If set, the script decides the fate of every message, and nothing is left to chance.
+    script: Option<NetworkScript>,
 }
 
 pub(crate) struct Network {
@@ -69,6 +74,16 @@ struct Route {
     from: Socket,
     to: Socket,
     instance: Option<InstanceId>,
+}
+
+impl Route {
+    fn request(self, topic: Topic) -> Message {
+        Message { from: self.from, to: self.to, topic, is_reply: false }
+    }
+
+    fn reply(self, topic: Topic) -> Message {
+        Message { from: self.to, to: self.from, topic, is_reply: true }
+    }
 }
 
 impl Network {
@@ -98,6 +113,10 @@ impl Network {
         self.state.lock().profile = profile;
     }
 
+    pub(crate) fn set_script(&self, script: NetworkScript) {
+        self.state.lock().script = Some(script);
+    }
+
     pub(crate) fn cut(&self, links: &BTreeSet<(Socket, Socket)>) {
         let mut state = self.state.lock();
         for (from, to) in links {
@@ -125,8 +144,8 @@ impl Network {
     }
 
     /// Like [`Self::transmit`], but also applies the firewall, which only blocks requests.
-    async fn transmit_request(&self, route: Route) -> bool {
-        self.transmit(route.from, route.to).await && self.state.lock().firewalled != Some(route.to)
+    async fn transmit_request(&self, route: Route, topic: Topic) -> bool {
+        self.transmit(route.request(topic)).await && self.state.lock().firewalled != Some(route.to)
     }
 
     /// Drops all messages in flight, and removes all nodes.
@@ -142,7 +161,19 @@ impl Network {
     }
 
     /// Waits until the message arrives. Returns false if it is lost.
-    async fn transmit(&self, from: Socket, to: Socket) -> bool {
+    async fn transmit(&self, message: Message) -> bool {
+        let scripted = self.state.lock().script.as_ref().map(|script| script.fate(message));
+        match scripted {
+            Some(MessageFate::Lost) => false,
+            Some(MessageFate::Late(delay)) => {
+                sleep(script::LATENCY + delay).await;
+                true
+            }
+            None => self.transmit_at_random(message.from, message.to).await,
+        }
+    }
+
+    async fn transmit_at_random(&self, from: Socket, to: Socket) -> bool {
         let (delay, lost) = {
             let state = self.state.lock();
             let late = self.random.per_mille(state.profile.delay_rate);
@@ -253,7 +284,7 @@ impl Network {
 
     /// Waits for the request to arrive. If it is lost, logs the loss and returns false.
     async fn arrives(&self, route: Route, call: &ReplicaCall) -> bool {
-        let arrives = self.transmit_request(route).await;
+        let arrives = self.transmit_request(route, Topic::of_replica_request(&call.request)).await;
         if !arrives {
             let key = call.request.key();
             self.trace.log(format_args!(
@@ -275,6 +306,7 @@ impl Network {
         executed: &AtomicBool,
     ) -> Option<ReplicaResult> {
         let key = call.request.key().clone();
+        let topic = Topic::of_replica_request(&call.request);
         let Some((handler, process)) = self.host(route.to) else {
             return Some(Err(PeerError::Lost));
         };
@@ -296,7 +328,7 @@ impl Network {
         }
 
         let header = handler.header(Some(from.instance));
-        if !self.transmit(route.to, route.from).await {
+        if !self.transmit(route.reply(topic)).await {
             self.trace
                 .log(format_args!("lost: a reply for {key:?} from {} to {}", route.to, route.from));
             return None;
@@ -312,7 +344,8 @@ impl Network {
         request: PeerRequest,
     ) -> Option<Result<PeerReply, PeerError>> {
         let sent_at = Instant::now();
-        if !self.transmit_request(route).await {
+        let topic = Topic::of_peer_request(&request);
+        if !self.transmit_request(route, topic).await {
             return None;
         }
         let Some((handler, process)) = self.host(route.to) else {
@@ -336,7 +369,7 @@ impl Network {
         };
 
         let header = handler.header(Some(from.instance));
-        if !self.transmit(route.to, route.from).await {
+        if !self.transmit(route.reply(topic)).await {
             return None;
         }
         let (caller, _) = self.host(route.from)?;

@@ -146,7 +146,7 @@ impl Peers for SimPeers {
             request,
             PeerRequest::Gossip(_) | PeerRequest::NodeInfo { .. } | PeerRequest::Changes { .. }
         ) {
-            self.network.trace.log(format_args!(
+            self.network.trace.log_call(format_args!(
                 "{} calls {}: {}",
                 route.from,
                 route.to,
@@ -191,7 +191,9 @@ impl Peers for SimPeers {
         let state = self.network.state.lock();
         let detection_delay = Duration::from_millis(50);
         let up = state.gone.get(&to).is_none_or(|since| since.elapsed() < detection_delay);
-        up && state.firewalled != Some(to)
+        let is_cut = state.script.as_ref().is_some_and(|script| script.is_cut(from, to));
+        up && !is_cut
+            && state.firewalled != Some(to)
             && !state.faults.is_disconnected(from, to, self.network.started_at.elapsed())
     }
 }

@@ -24,6 +24,7 @@ use crate::healing::is_serving;
 use crate::history::{Action, Request};
 use crate::imports::{ExportLine, import_with_version};
 use crate::runtime::SimRng;
+use crate::violation::Verdict;
 use crate::world::{Machine, World};
 use crate::{changes, checks, faults};
 
@@ -55,7 +56,7 @@ impl Operator {
 }
 
 /// Runs one to three rounds on a bootstrapped cluster, followed by the checks.
-pub(crate) async fn run(world: &Arc<World>) -> Result<(), String> {
+pub(crate) async fn run(world: &Arc<World>) -> Verdict {
     let random = SimRng::new(world.seed, 61);
     // No client uses this key, so no read repairs it. Later purges raise the floor above it.
     let idle_key = world

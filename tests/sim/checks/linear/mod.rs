@@ -45,6 +45,7 @@ use super::events::Event;
 use super::search::{Placeable, SearchResult, search};
 use crate::history::{Operation, Precondition, Response};
 use crate::record_log::{Contents, StoredContent};
+use crate::violation::Violation;
 use crate::world::World;
 
 /// How many operations a failure report shows.
@@ -477,7 +478,7 @@ impl Observations {
 }
 
 /// Returns the first result that no order explains, with the operations before it.
-fn describe_violation(key: &Key, steps: &[Step<'_>]) -> String {
+fn describe_violation(key: &Key, steps: &[Step<'_>]) -> Violation {
     let mut finish_times: Vec<u64> = steps.iter().filter_map(|s| s.finished_at).collect();
     finish_times.sort_unstable();
     let failed_at = finish_times.into_iter().find(|end| {
@@ -498,10 +499,11 @@ fn describe_violation(key: &Key, steps: &[Step<'_>]) -> String {
 
     let first = shown.len().saturating_sub(OPERATIONS_PER_REPORT);
     let lines: Vec<String> = shown[first..].iter().map(line).collect();
-    format!(
-        "linearizability violated: no valid order for {key:?} up to event {failed_at}:\n{}",
-        lines.join("\n")
-    )
+    let unexplained =
+        steps.iter().filter_map(|s| s.operation).find(|op| op.finished_at == failed_at);
+    Violation::new("linearizability", "no order of the requests explains this response")
+        .shown_by(unexplained)
+        .with_details(format!("the history of {key:?} up to that point:\n{}", lines.join("\n")))
 }
 
 /// Returns the history up to an event. Operations in progress at that event may have happened.

@@ -1,0 +1,144 @@
+//! Runs a plan, and decides whether it is a counterexample.
+
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use a3_protocol::faults::MessageFate;
+use a3_timeline::recording::MemoryRecording;
+use a3_timeline::{EventKind, Timeline};
+use a3_types::Level;
+
+use super::execution::execute;
+use super::plan::{Cluster, Fault, Plan};
+use crate::checks;
+use crate::history::{Operation, Response};
+use crate::runner::{self, Limits, Run};
+use crate::runtime::EPOCH_MS;
+use crate::settings::Settings;
+use crate::violation::{Verdict, Violation};
+use crate::world::World;
+
+const LIMITS: Limits = Limits { virtual_time: Duration::from_secs(900), stall_secs: 20 };
+/// Many requests time out, and the nodes' background work makes that wait expensive to simulate.
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(400);
+
+pub(super) struct Counterexample {
+    pub(super) plan: Plan,
+    pub(super) violation: Violation,
+    /// Whether only the disks show the violation, so that no client has been harmed yet.
+    pub(super) is_internal: bool,
+    pub(super) history: Vec<Operation>,
+    pub(super) timeline: Timeline,
+}
+
+/// What a run leaves behind, even if it panics or hangs.
+#[derive(Default)]
+struct Evidence {
+    recording: OnceLock<Arc<MemoryRecording>>,
+    broken_invariant: OnceLock<Violation>,
+}
+
+/// Returns `None` if the plan passes all checks.
+pub(super) fn try_plan(plan: Plan) -> Option<Counterexample> {
+    let Cluster { nodes, rf, is_thorough } = plan.cluster;
+    let settings = Settings {
+        sql: is_thorough,
+        request_timeout: REQUEST_TIMEOUT,
+        ..Settings::ordinary(nodes, rf)
+    };
+    let evidence = Arc::new(Evidence::default());
+    let Run { world, verdict } = runner::run(settings, false, LIMITS, {
+        let plan = plan.clone();
+        let evidence = evidence.clone();
+        async move |world| execute_and_check(world, &plan, &evidence).await
+    });
+
+    let is_internal = verdict.is_ok();
+    let violation = verdict.err().or_else(|| evidence.broken_invariant.get().cloned())?;
+    let mut timeline = match world.keys().first().zip(evidence.recording.get()) {
+        Some((key, recording)) => recording.timeline(key, &plan.cluster.members().collect()),
+        // The cluster did not even start.
+        None => Timeline::default(),
+    };
+
+    // The story does not include the cleanup, in which faults are healed and messages abandoned.
+    let is_cleanup = |kind| matches!(kind, EventKind::Healed | EventKind::Lost);
+    while timeline.events.pop_if(|event| is_cleanup(event.kind)).is_some() {}
+
+    let history = world.history.operations();
+    Some(Counterexample { plan, violation, is_internal, history, timeline })
+}
+
+async fn execute_and_check(world: &World, plan: &Plan, evidence: &Evidence) -> Verdict {
+    let recording = evidence.recording.get_or_init(|| MemoryRecording::new(EPOCH_MS));
+    for machine in &world.machines {
+        machine.start_recording(recording);
+    }
+    execute(world, plan, recording).await?;
+
+    let mut history = world.history.operations();
+    for operation in &mut history {
+        hold_to_its_level(operation, plan.cluster);
+    }
+    checks::visible_to_clients(world, &history)?;
+    undisturbed_requests_succeed(plan, &history)?;
+
+    if let Err(violation) = check_disks(world, plan.cluster, &history).await {
+        evidence.broken_invariant.get_or_init(|| violation);
+    }
+    Ok(())
+}
+
+async fn check_disks(world: &World, cluster: Cluster, history: &[Operation]) -> Verdict {
+    if !cluster.is_thorough {
+        return checks::invariants(world, history);
+    }
+
+    world.heal().await.map_err(|reason| Violation::new("convergence", reason))?;
+    checks::all(world).await
+}
+
+/// The checks expect little of a response that calls itself non-strict, so a quorum that is too
+/// small would pass by admitting it. This marks a response as strict unless it has a valid excuse.
+fn hold_to_its_level(operation: &mut Operation, cluster: Cluster) {
+    let level = operation.request.level;
+    let has_fallbacks = cluster.nodes > cluster.rf.into();
+    if level == Level::One || level == Level::Quorum && has_fallbacks {
+        return;
+    }
+
+    match &mut operation.response {
+        Response::Found { strict, .. } => *strict = true,
+        // A write that did reach a majority is non-strict if it had to be restamped too early.
+        Response::Wrote(receipt) => receipt.strict |= 2 * receipt.acked.len() <= cluster.rf.into(),
+        _ => {}
+    }
+}
+
+/// Checks that a request succeeds if it has no competitor, and at most one link is cut. A store
+/// that rejected every request would pass all other checks.
+fn undisturbed_requests_succeed(plan: &Plan, history: &[Operation]) -> Verdict {
+    let mut remaining = history;
+    for round in &plan.rounds {
+        // The effects of these faults can outlast their round.
+        let lingers = |fault: &Fault| {
+            matches!(fault, Fault::Crash { .. } | Fault::Message(_, MessageFate::Late(_)))
+        };
+        if round.faults.iter().any(lingers) {
+            break;
+        }
+
+        let Some([operation]) = remaining.split_off(..round.requests.len()) else { continue };
+        let is_tolerable = |fault: &Fault| match fault {
+            Fault::Clock { .. } => true,
+            Fault::Cut(..) => plan.cluster.rf >= 3 && operation.request.level != Level::All,
+            Fault::Message(..) | Fault::Crash { .. } => false,
+        };
+        let has_failed = operation.failure().is_some() && operation.failed_on().is_none();
+        if has_failed && round.faults.iter().all(is_tolerable) {
+            let explanation = "a request failed although enough replicas were reachable";
+            return Err(Violation::new("availability", explanation).shown_by([operation]));
+        }
+    }
+    Ok(())
+}

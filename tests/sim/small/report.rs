@@ -1,0 +1,112 @@
+//! Presents a counterexample as a story and a picture.
+
+use std::path::{Path, PathBuf};
+
+use a3_timeline::{EventKind, Timeline, TimelineEvent};
+
+use super::counterexample::Counterexample;
+
+/// A longer story leaves out routine messages.
+const FULL_STORY_LINES_MAX: usize = 36;
+/// A story that is still longer than this loses its middle.
+const STORY_LINES_MAX: usize = 80;
+
+/// Saves the picture, and returns the text to print.
+pub(super) fn publish(seed: u64, found: &Counterexample) -> String {
+    let timeline = marked_timeline(found);
+    let mut paragraphs = vec![format!("seed {seed}: {}", found.violation.summary())];
+    if found.is_internal {
+        paragraphs.push(
+            "Only the disks show this. In the worlds that were searched, no client noticed.".into(),
+        );
+    }
+
+    let mut footer = format!("replay:  SIM_SEEDS={seed}..{} cargo test --test sim small", seed + 1);
+    if !timeline.events.is_empty() {
+        paragraphs.push(story(&timeline.events));
+        footer += &format!("\npicture: {}", save_picture(timeline).display());
+    }
+    paragraphs.push(footer);
+    paragraphs.join("\n\n")
+}
+
+fn save_picture(mut timeline: Timeline) -> PathBuf {
+    // A message is drawn as lost only if its sender has given up, which may be after the story.
+    let events = &mut timeline.events;
+    for index in 0..events.len() {
+        let follows = Some(index);
+        if events[index].kind == EventKind::Sent
+            && events.iter().all(|event| event.follows != follows)
+        {
+            let at_ms = events[events.len() - 1].at_ms;
+            events.push(TimelineEvent {
+                kind: EventKind::Lost,
+                follows,
+                at_ms,
+                ..events[index].clone()
+            });
+        }
+    }
+
+    let directory = Path::new(env!("CARGO_TARGET_TMPDIR"));
+    let path = directory.join("counterexample.svg");
+    std::fs::create_dir_all(directory).expect("the build directory is writable");
+    std::fs::write(&path, a3_timeline::draw(&timeline)).expect("the build directory is writable");
+    path
+}
+
+/// Returns the timeline with a note on each offending request, and on no other.
+pub(super) fn marked_timeline(found: &Counterexample) -> Timeline {
+    let mut timeline = found.timeline.clone();
+    let events = &mut timeline.events;
+    for event in events.iter_mut() {
+        event.anomaly = None;
+        event.note = None;
+    }
+
+    let requests: Vec<usize> =
+        (0..events.len()).filter(|index| events[*index].kind == EventKind::Request).collect();
+    for offender in &found.violation.operations {
+        let earlier = found.history.iter().filter(|op| op.started_at < offender.started_at);
+        let Some(&request) = requests.get(earlier.count()) else { continue };
+        let response = events
+            .iter()
+            .position(|event| event.kind == EventKind::Response && event.follows == Some(request));
+
+        let event = &mut events[response.unwrap_or(request)];
+        event.tag = Some("VIOLATION".into());
+        event.note = Some(found.violation.summary());
+    }
+    timeline
+}
+
+/// Returns one line per event. The offending requests are marked with an arrow.
+pub(super) fn story(events: &[TimelineEvent]) -> String {
+    let started_at_ms = events.first().map_or(0, |event| event.at_ms);
+    let mut lines = Vec::new();
+    for (index, event) in events.iter().enumerate() {
+        let is_undelivered = is_undelivered(events, index);
+        let is_routine =
+            matches!(event.kind, EventKind::Sent | EventKind::Reply) && !is_undelivered;
+        if is_routine && events.len() > FULL_STORY_LINES_MAX {
+            continue;
+        }
+
+        let mark = if event.note.is_some() { "=>" } else { "  " };
+        let fate = if is_undelivered { ", but it does not arrive" } else { "" };
+        lines.push(format!("{mark} {:4} ms  {}{fate}", event.at_ms - started_at_ms, event.text));
+    }
+
+    if lines.len() > STORY_LINES_MAX {
+        let middle = STORY_LINES_MAX / 2..lines.len() - STORY_LINES_MAX / 2;
+        let gap = format!("            ({} more events)", middle.len());
+        lines.splice(middle, [gap]);
+    }
+    lines.join("\n")
+}
+
+fn is_undelivered(events: &[TimelineEvent], index: usize) -> bool {
+    let is_arrival =
+        |later: &TimelineEvent| later.follows == Some(index) && later.kind != EventKind::Lost;
+    events[index].kind == EventKind::Sent && !events[index..].iter().any(is_arrival)
+}
