@@ -3,8 +3,7 @@
 use super::Figure;
 use super::canvas::{Area, Font, Layer, Paint, Stroke};
 use super::labels::{self, BOX_LINE_HEIGHT};
-use super::legend::Symbol;
-use super::messages::{MESSAGE_STROKE, REPLY_STROKE};
+use super::legend::{MESSAGE_STROKE, REPLY_STROKE, Symbol};
 use crate::TimelineEvent;
 
 const CLIENT_STROKE: Stroke = Stroke::solid(Paint::FOREGROUND, 1.3);

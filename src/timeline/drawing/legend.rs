@@ -1,10 +1,13 @@
-//! Explains the symbols that a diagram uses.
+//! Defines the symbols of the diagram, and explains those that are in use.
 
 use super::Figure;
-use super::canvas::{Area, Font, Layer, Paint, Point};
+use super::canvas::{Area, Font, Layer, Paint, Point, Stroke};
 use super::layout::LEFT_MARGIN;
-use super::messages::{MESSAGE_STROKE, REPAIR_STROKE, REPLY_STROKE};
 use crate::EventKind;
+
+pub(super) const MESSAGE_STROKE: Stroke = Stroke::solid(Paint::MUTED, 1.1);
+pub(super) const REPLY_STROKE: Stroke = Stroke::dashed(Paint::MUTED);
+pub(super) const REPAIR_STROKE: Stroke = Stroke::solid(Paint::REPAIR, 2.0);
 
 const SAMPLE_WIDTH: f32 = 22.0;
 const ROW_HEIGHT: f32 = 21.0;

@@ -3,12 +3,8 @@
 use super::Figure;
 use super::canvas::{Area, Font, Layer, Paint, Point, Stroke};
 use super::layout::BAND_HEIGHT;
-use super::legend::Symbol;
+use super::legend::{MESSAGE_STROKE, REPAIR_STROKE, REPLY_STROKE, Symbol};
 use crate::{Cause, EventKind, MessageKind, TimelineEvent};
-
-pub(super) const MESSAGE_STROKE: Stroke = Stroke::solid(Paint::MUTED, 1.1);
-pub(super) const REPLY_STROKE: Stroke = Stroke::dashed(Paint::MUTED);
-pub(super) const REPAIR_STROKE: Stroke = Stroke::solid(Paint::REPAIR, 2.0);
 
 impl Figure<'_> {
     /// Returns where an arrow attaches to an event: on the top or bottom edge of the node's band,

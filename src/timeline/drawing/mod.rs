@@ -4,7 +4,6 @@
 
 mod canvas;
 mod clients;
-mod columns;
 mod disks;
 mod labels;
 mod layout;

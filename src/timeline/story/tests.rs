@@ -1,3 +1,5 @@
+//! Tests the selection and drawing of stories, with scripted and random timelines.
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;

@@ -1,9 +1,10 @@
 //! Computes the position of everything in the diagram.
 
+mod columns;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::canvas::Font;
-use super::columns;
 use super::labels::BoxText;
 use crate::{EventKind, Story, Timeline, TimelineEvent};
 
@@ -93,7 +94,7 @@ impl<'a> Geometry<'a> {
     }
 
     /// Returns the minimum distance between an event and the one that it causes.
-    pub(super) fn min_width(&self, index: usize, event: &TimelineEvent) -> f32 {
+    fn min_width(&self, index: usize, event: &TimelineEvent) -> f32 {
         match event.kind {
             EventKind::Request => self.boxes[&index].width,
             EventKind::Fault => Font::TAG.width(&event.text) + 14.0,

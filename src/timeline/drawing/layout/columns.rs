@@ -6,9 +6,9 @@
 
 use std::collections::BTreeMap;
 
-use super::canvas::Font;
-use super::labels;
-use super::layout::{Geometry, LEFT_MARGIN};
+use super::{Geometry, LEFT_MARGIN};
+use crate::drawing::canvas::Font;
+use crate::drawing::labels;
 use crate::{Cause, EventKind, MessageKind, Story, TimelineEvent};
 
 const WIDTH_MIN: f32 = 680.0;
