@@ -174,7 +174,7 @@ impl Learn {
         let mut welcome = format!("{cluster} You can watch it at http://{address}/");
         if session.owns_cluster() && address != DEFAULT_ADDRESS {
             welcome += &format!(
-                "\n\nThe commands that you type here go to this cluster, even if they say \
+                "\n\nAt these prompts, `a3` and curl reach this cluster even if you type \
                  `localhost:8001`. In another terminal, first run `export A3_HOST={address}`"
             );
         }

@@ -18,13 +18,17 @@ impl NodeOrder {
         // Comparing the lengths first puts n9 before n10.
         nodes[..sorted_count].sort_by_key(|name| (name.len(), name.clone()));
 
-        Renaming((1..).map(|number| format!("n{number}")).zip(nodes).collect())
+        let nodes = (1..).map(|number| format!("n{number}")).zip(nodes).collect();
+        Renaming { nodes, addresses: Vec::new() }
     }
 }
 
 /// Pairs each name that a lesson uses, for a node or an address, with the real one.
 #[derive(Clone, Debug, Default)]
-pub(in crate::cli) struct Renaming(pub(super) Vec<(String, String)>);
+pub(in crate::cli) struct Renaming {
+    pub(super) nodes: Vec<(String, String)>,
+    pub(super) addresses: Vec<(String, String)>,
+}
 
 impl Renaming {
     /// Replaces whole words in a single pass, so that two nodes can swap their names.
@@ -46,7 +50,7 @@ impl Renaming {
 
     /// If `text` begins with a name, returns the real name and the remaining text.
     fn split_name<'a>(&self, text: &'a str) -> Option<(&str, &'a str)> {
-        self.0.iter().find_map(|(written, real)| {
+        self.nodes.iter().chain(&self.addresses).find_map(|(written, real)| {
             let after = text.strip_prefix(written)?;
             (!after.starts_with(char::is_alphanumeric)).then_some((real.as_str(), after))
         })
@@ -79,8 +83,10 @@ impl Renaming {
     }
 
     fn rename_commands(&self, commands: &mut [LessonCommand]) {
+        // An address in a command may be a value, so the shell decides whether to replace it.
+        let renaming = Self { nodes: self.nodes.clone(), addresses: Vec::new() };
         for LessonCommand { line, checks, .. } in commands {
-            self.rename_all(checks.iter_mut().map(|check| &mut check.text).chain([line]));
+            renaming.rename_all(checks.iter_mut().map(|check| &mut check.text).chain([line]));
         }
     }
 

@@ -1,8 +1,8 @@
 //! Keeps a lesson's commands on their own cluster when it does not use the default ports.
 //!
 //! Authors and learners write `localhost:8001` for n1, but on a shared machine that port may belong
-//! to someone else's cluster. Such addresses are therefore replaced in every command line. Because
-//! a loop or a script can compute an address, `a3` and curl are also told to redirect it.
+//! to someone else's cluster. `a3` and curl are therefore told to redirect their connections. For
+//! other programs, the best we can do is to replace such addresses in the command line.
 
 use std::io;
 use std::net::SocketAddr;
@@ -39,7 +39,21 @@ impl PortRedirects {
         let addresses = self.0.iter().flat_map(|(default, real)| {
             LOCAL_NAMES.map(|name| (format!("{name}:{default}"), format!("{name}:{real}")))
         });
-        Renaming(addresses.collect())
+        Renaming { nodes: Vec::new(), addresses: addresses.collect() }
+    }
+
+    /// Replaces the addresses in a command line, except in the arguments of `a3` and curl, where
+    /// an address may be a value to store.
+    pub(super) fn rewrite(&self, line: &str) -> String {
+        let renaming = self.renaming();
+        let rewrite_command = |command: &str| {
+            let program = command.split_whitespace().find(|word| !["do", "then"].contains(word));
+            match program {
+                Some("a3" | "curl") => command.to_owned(),
+                _ => renaming.text(command),
+            }
+        };
+        line.split_inclusive([';', '|', '&', '(', '`']).map(rewrite_command).collect()
     }
 
     /// Redirects every `a3` and curl that `shell` starts. The file for curl is written to `dir`.
@@ -51,11 +65,18 @@ impl PortRedirects {
         let ports = self.0.iter().map(|(default, real)| format!("{default}={real}"));
         shell.env(LESSON_PORTS_VARIABLE, Vec::from_iter(ports).join(","));
 
-        let addresses = self.renaming().0.into_iter();
+        let addresses = self.renaming().addresses.into_iter();
         let options = addresses.map(|(default, real)| format!("connect-to {default}:{real}\n"));
         shell.env("CURL_HOME", std::path::absolute(dir)?);
-        std::fs::write(dir.join(".curlrc"), String::from_iter(options))
+        std::fs::write(dir.join(".curlrc"), String::from_iter(options) + &user_curl_options())
     }
+}
+
+/// Returns the user's own `.curlrc`, which ours would otherwise hide.
+fn user_curl_options() -> String {
+    let mut dirs = ["CURL_HOME", "HOME"].into_iter().filter_map(std::env::var_os);
+    dirs.find_map(|dir| std::fs::read_to_string(Path::new(&dir).join(".curlrc")).ok())
+        .unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -81,6 +102,12 @@ mod tests {
 
         let others = "8001 localhost:8003 localhost:80011 server:8001 10.0.0.0:8001";
         assert_eq!(renaming.text(others), others);
+    }
+
+    #[test]
+    fn address_that_a3_stores_is_not_rewritten() {
+        let line = redirects(9001).rewrite("a3 put backend localhost:8001 && wget localhost:8001");
+        assert_eq!(line, "a3 put backend localhost:8001 && wget localhost:9001");
     }
 
     #[test]

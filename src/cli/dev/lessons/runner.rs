@@ -115,7 +115,7 @@ impl LessonRunner {
 
     /// Returns the real names of the nodes and addresses at this point of the lesson.
     pub(in crate::cli) fn renaming(&self) -> Renaming {
-        Renaming([self.node_names.0.clone(), self.shell.ports.renaming().0].concat())
+        Renaming { nodes: self.node_names.nodes.clone(), ..self.shell.ports.renaming() }
     }
 
     /// Looks up the real node names if `step`, which has just passed, changes their order.
@@ -318,6 +318,9 @@ impl LessonRunner {
 
             let mut missing: Vec<_> = command.checks.iter().collect();
             missing.retain(|check| !contains_words(&output, &check.text));
+            // The output may show a node's real address where the lesson expects the default one.
+            let addresses = self.shell.ports.renaming();
+            missing.retain(|check| !contains_words(&output, &addresses.text(&check.text)));
 
             // Some lessons make the cluster unavailable on purpose, and check for that error.
             let is_expected = missing.is_empty() && !command.checks.is_empty();

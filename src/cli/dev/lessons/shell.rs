@@ -124,7 +124,7 @@ impl LessonShell {
 
     fn spawn(&self, line: &str, stdout: Stdio) -> io::Result<Child> {
         let mut command = Command::new("/bin/sh");
-        command.args(["-c", LINE_RUNNER_SCRIPT, "sh", &self.ports.renaming().text(line)]);
+        command.args(["-c", LINE_RUNNER_SCRIPT, "sh", &self.ports.rewrite(line)]);
         self.ports.configure(&mut command, &self.dir)?;
 
         command.env("A3_PROGRAM", &self.binary).env("A3_DEV_DIR", &self.dir).env("A3_HOST", "n1");

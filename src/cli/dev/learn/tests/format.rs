@@ -44,10 +44,6 @@ fn malformed_lesson_names_the_line_and_the_reason() {
         ("# T\n    $ a\n<!-- check: luck -->\n", 3, "lost-write"),
         ("# T\n    $ a\n<!-- check: lost-write -->\nGoal\n", 3, "a challenge needs"),
         ("# T\n    $ a\n<!-- check: lost-write -->\n    $ b\n", 4, "commands must follow"),
-        ("# T\n    $ a\n<!-- chek: lost-write -->\n", 3, "write a check like this"),
-        ("# T\n    $ a\n<!-- Check lost write -->\n", 3, "write a check like this"),
-        ("# T\n<!-- check: lost-write -->\n<details><summary>Tip</summary>", 3, "`Hint` or"),
-        ("# T\n<!-- check: lost-write -->\n<details>\nSecret", 3, "`Hint` or"),
         ("# T\n<details><summary>Hint</summary>\n<!-- check: lost-write -->", 2, "must follow"),
         ("# T\n<details><summary>Hint\n    $ a\n</details>", 2, "summary is never closed"),
         ("# T\n    $ a\n<!-- later\n    $ b\n", 3, "comment is never closed"),
@@ -95,6 +91,9 @@ fn spellings_that_github_shows_alike_are_the_same_lesson() {
         (" timeline: k ", "\n\ttimeline:\tk\n"),
         ("Why\n", "Why\n<!-- Later:\n\n```\n$ c\n```\n---\n    $ d\n-->\n"),
         ("Why\n", "Why\n<!-- Check: is this still true? -->\n"),
+        ("Why\n", "Why\n<!-- Timeline: 10min --><!-- Check: TODO --><!-- on lost-write -->\n"),
+        ("Hint", "Tip"),
+        ("<summary>Hint</summary>", ""),
         ("One", "One <!-- a\nb -->"),
         ("two", "t<!-- a -->wo<!-- b -->"),
         ("# T", "<!-- License -->\n#\tT"),
@@ -105,6 +104,20 @@ fn spellings_that_github_shows_alike_are_the_same_lesson() {
         let saved_on_windows = format!("\u{feff}{}", page.replace('\n', " \t\r\n"));
         assert_eq!(read(&saved_on_windows), expected, "{variant:?}");
     }
+}
+
+#[test]
+fn challenge_with_a_mistyped_check_is_rejected() {
+    for check in ["chek: lost-write", "Check: lost write", "timeline: k\ncheck: lost-write"] {
+        let error = parse(&CHALLENGE.replace("check: lost-write", check)).unwrap_err();
+        assert_eq!(error.line, 10, "{check}: {error:?}");
+    }
+}
+
+#[test]
+fn section_outside_a_challenge_is_expanded() {
+    let page = "# T\n    $ a\n<details><summary>Why?</summary>\n\nSee <summary>.\n</details>";
+    assert_eq!(parse(page).unwrap().steps[0].why, "Why? See <summary>.");
 }
 
 #[test]

@@ -7,6 +7,8 @@ use crate::cli::dev::lessons::goal::GoalCheck;
 
 pub(super) enum Directive {
     Timeline(String),
+    /// A capitalized `Timeline`, which may be a remark and so never replaces another key.
+    TentativeTimeline(String),
     Check(GoalCheck),
     NodeOrder(NodeOrder),
 }
@@ -18,14 +20,17 @@ impl Directive {
         let name = name.trim();
         let value = value.trim();
 
-        // An author's remark may begin with the same word: "Check: is this still true?"
-        let is_sentence = name.starts_with(char::is_uppercase) && value.contains(' ');
-        if is_sentence || value.is_empty() || value.contains('\n') {
+        if value.is_empty() || value.contains('\n') {
             return Ok(None);
         }
 
+        // An author's remark may begin with the same word: "Check: is this still true?"
+        let may_be_remark = name.starts_with(char::is_uppercase);
         Ok(match name.to_ascii_lowercase().as_str() {
+            "timeline" if may_be_remark && value.contains(' ') => None,
+            "timeline" if may_be_remark => Some(Self::TentativeTimeline(value.to_owned())),
             "timeline" => Some(Self::Timeline(value.to_owned())),
+            "check" if may_be_remark => parse_choice("check", value).ok().map(Self::Check),
             "check" => Some(Self::Check(parse_choice("check", value)?)),
             "node-order" => Some(Self::NodeOrder(parse_choice("node order", value)?)),
             _ => None,
@@ -43,7 +48,7 @@ fn parse_choice<T: ValueEnum>(subject: &str, name: &str) -> Result<T, String> {
 
 /// Whether an ordinary comment looks like a mistyped check, such as `chek: lost-write`.
 pub(super) fn resembles_check(comment: &str) -> bool {
-    let mut words = comment.split([' ', ':', '=']).filter(|word| !word.is_empty());
-    words.next();
-    GoalCheck::from_str(&Vec::from_iter(words).join("-"), true).is_ok()
+    let mut words = comment.split(|c: char| !c.is_alphabetic() && c != '-');
+    comment.to_lowercase().contains("check:")
+        || words.any(|word| GoalCheck::from_str(word, true).is_ok())
 }

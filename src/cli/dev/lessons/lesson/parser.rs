@@ -53,6 +53,11 @@ struct LessonParser {
     title_line: Option<usize>,
     /// The line of a hint or solution that comes after the latest step, but before any check.
     early_hint_line: Option<usize>,
+    /// The line of a comment that may be a mistyped check.
+    doubtful_check_line: Option<usize>,
+    /// The summary of an expanded section, which opens the section's first paragraph.
+    summary: String,
+    has_solution_section: bool,
     lesson: Lesson,
     /// The paragraphs since the last step.
     paragraphs: Vec<String>,
@@ -112,14 +117,15 @@ impl LessonParser {
 
         match Directive::parse(text).or_else(|reason| error(number, reason))? {
             Some(Directive::Timeline(key)) => self.lesson.key = Some(key),
+            Some(Directive::TentativeTimeline(key)) => {
+                self.lesson.key.get_or_insert(key);
+            }
             Some(Directive::Check(check)) => self.begin_challenge(number, check)?,
             Some(Directive::NodeOrder(order)) => match self.lesson.steps.last_mut() {
                 Some(step) if self.lesson.key.is_some() => step.node_order = Some(order),
                 _ => return error(number, "`node-order` must follow `timeline` and a step"),
             },
-            None if self.lesson.challenge.is_none() && resembles_check(text) => {
-                return error(number, "write a check like this: `<!-- check: lost-write -->`");
-            }
+            None if resembles_check(text) => self.doubtful_check_line = Some(number),
             None => {}
         }
         Ok(())
@@ -147,23 +153,22 @@ impl LessonParser {
     fn open_details(&mut self, number: usize, summary: String) -> Result<(), LessonError> {
         self.end_step()?;
         let section = PageSection::from_summary(&summary);
+        self.has_solution_section |= section == Some(PageSection::Solution);
 
         // Only a challenge can reveal text on request, so a step shows the section expanded.
         if self.lesson.challenge.is_none() {
             if section.is_some() {
                 self.early_hint_line.get_or_insert(number);
             }
-            if !summary.is_empty() {
-                self.paragraphs.push(summary);
-            }
+            self.summary = summary;
             return Ok(());
         }
 
         match section {
             Some(section) => self.begin_section(section),
             // The closing text has nothing left to give away.
-            None if self.section == PageSection::Solution => self.paragraphs.push(summary),
-            None => return error(number, "this section needs the summary `Hint` or `Solution`"),
+            None if self.section == PageSection::Solution => self.summary = summary,
+            None => self.begin_section(PageSection::Hint),
         }
         Ok(())
     }
@@ -242,7 +247,8 @@ impl LessonParser {
             paragraph.push(if item.is_some() { '\n' } else { ' ' });
             paragraph.push_str(text);
         } else {
-            self.paragraphs.push(text.to_owned());
+            let summary = std::mem::take(&mut self.summary);
+            self.paragraphs.push(format!("{summary} {text}").trim_start().to_owned());
         }
         Ok(())
     }
@@ -284,11 +290,20 @@ impl LessonParser {
         }
         self.lesson.steps.push(step);
         self.early_hint_line = None;
+        self.summary.clear();
         Ok(())
     }
 
     fn finish(mut self) -> Result<Lesson, LessonError> {
         let Some(title_line) = self.title_line else { return error(1, MISSING_TITLE) };
+
+        // Without its check, a challenge would reveal its hints and run its solution as a step.
+        if self.has_solution_section
+            && self.lesson.challenge.is_none()
+            && let Some(number) = self.doubtful_check_line
+        {
+            return error(number, "write a check like this: `<!-- check: lost-write -->`");
+        }
 
         self.end_step()?;
         if let Some((number, _)) = self.question {

@@ -109,7 +109,9 @@ impl PageScanner {
             if let Some(comment) = rest.strip_prefix(COMMENT_START) {
                 self.open_comment = Some((self.line_number, String::new()));
                 rest = self.read_comment(comment);
-            } else if let Some((tag, after)) = SectionTag::split(rest) {
+            } else if let Some((tag, after)) = SectionTag::split(rest)
+                && self.expects(tag)
+            {
                 self.read_tag(tag)?;
                 rest = after;
             } else {
@@ -137,6 +139,12 @@ impl PageScanner {
 
         self.elements.push((number, PageElement::Comment(comment + last_part)));
         rest
+    }
+
+    /// Whether a tag has a meaning here. Elsewhere, `<summary>` may be a placeholder in prose.
+    fn expects(&self, tag: SectionTag) -> bool {
+        matches!(tag, SectionTag::Details | SectionTag::DetailsEnd)
+            || self.open_details_line.is_some()
     }
 
     fn read_tag(&mut self, tag: SectionTag) -> Result<(), LessonError> {
