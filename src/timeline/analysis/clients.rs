@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use a3_types::units::format_duration;
 
-use super::{Narrator, names};
+use super::{Narrator, escaping, names};
 use crate::observation::{
     ClientRequest, ClientResponse, Observation, Precondition, RequestAction, TimedObservation,
 };
@@ -163,7 +163,7 @@ impl Narrator<'_> {
             return ResultText { label, result, detail: Some(detail) };
         }
 
-        let detail = response.detail.map(|detail| names::printable(detail.as_bytes()));
+        let detail = response.detail.map(|detail| escaping::printable(detail.as_bytes()));
         let mut result = match &detail {
             Some(detail) => format!("{code}: {detail}"),
             None => code.to_owned(),

@@ -2,6 +2,7 @@
 
 mod anomalies;
 mod clients;
+mod escaping;
 mod expiries;
 mod links;
 mod lost_updates;
@@ -60,7 +61,7 @@ pub(crate) fn build_timeline(
     }
 
     let nodes = nodes.iter().map(NodeNum::to_string).collect();
-    Timeline { key: names::printable(key), nodes, events }
+    Timeline { key: escaping::printable(key), nodes, events }
 }
 
 /// Turns observations into events, using the key's other observations as context.

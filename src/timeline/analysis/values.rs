@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use a3_types::Version;
 
+use super::escaping::{printable, printable_start};
 use super::links::CausalLinks;
-use super::names::{printable, printable_start};
 use crate::observation::{
     Excerpt, Observation, Precondition, RecordExcerpt, RequestAction, TimedObservation,
 };
