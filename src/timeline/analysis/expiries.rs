@@ -54,6 +54,11 @@ impl Expiries {
         if let Some(Precondition::Version(expected)) = request.condition
             && matches!(response.status, 404 | 412)
         {
+            // An expiry that came only after this response does not explain it.
+            if response.version.is_some_and(|current| current <= expected) {
+                return None;
+            }
+
             let has_vanished = match self.has_ttl.range((Excluded(expected), Unbounded)).next() {
                 Some((next, _)) => self.expired_before(*next) == Some(expected),
                 None => response.version.is_none() && self.has_ttl.get(&expected) == Some(&true),

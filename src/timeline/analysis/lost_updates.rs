@@ -118,7 +118,8 @@ impl<'a> Narrator<'a> {
         };
         format!(
             "The same version, {record}, was read {} times and then overwritten {} times without \
-             a condition. If the writes built on those reads, only one of the updates survives",
+             a condition. If the writes were based on those reads, only one of the updates \
+             survives",
             usage.read_count(),
             usage.overwrites.len(),
         )

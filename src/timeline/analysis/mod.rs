@@ -1,5 +1,6 @@
 //! Turns the observations of one key into a timeline. It does no I/O.
 
+mod acquisitions;
 mod anomalies;
 mod clients;
 mod escaping;

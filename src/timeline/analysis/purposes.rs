@@ -39,17 +39,23 @@ pub(super) fn inspections(
 
 /// Returns the indexes of the messages that travel as read repairs, although their receiver has not
 /// missed any write. A proposer sends these when it has nothing new to commit, for example after a
-/// failed condition, and so does a read that finds an expired value.
+/// failed condition, and so does the first read that finds a value expired.
 pub(super) fn confirmations(
     observations: &[TimedObservation<'_>],
     links: &CausalLinks,
 ) -> BTreeSet<usize> {
     let mut indexes = BTreeSet::new();
     let mut version_by_node = BTreeMap::new();
+    let mut first_stored_at = BTreeMap::new();
+    let mut latest_request_at = BTreeMap::new();
 
     for (index, entry) in observations.iter().enumerate() {
         match entry.observation {
+            Observation::Request(_) => {
+                latest_request_at.insert(entry.node, entry.at);
+            }
             Observation::Row { copy: Some(copy), .. } => {
+                first_stored_at.entry(copy.version).or_insert(entry.at);
                 version_by_node.insert(entry.node, copy.version);
             }
             Observation::Row { copy: None, .. } | Observation::Gap(_) => {
@@ -63,7 +69,13 @@ pub(super) fn confirmations(
                 let is_stored = links.arrival.get(&index).is_some_and(|arrival| {
                     matches!(observations[*arrival].observation, Observation::Row { .. })
                 });
-                if held.expiry() == sent || (held >= sent && !is_stored) {
+
+                // If a tombstone existed before the request, then the receiver has missed it.
+                let predates_request = first_stored_at
+                    .get(&sent)
+                    .is_some_and(|stored_at| Some(stored_at) < latest_request_at.get(&entry.node));
+                let is_new_expiry = held.expiry() == sent && !predates_request;
+                if is_new_expiry || (held >= sent && !is_stored) {
                     indexes.insert(index);
                 }
             }

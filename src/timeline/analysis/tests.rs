@@ -295,3 +295,64 @@ fn reads_without_a_request_are_left_out() {
 
     assert_eq!(script.events(EventKind::Sent).len(), 1);
 }
+
+#[test]
+fn acquisition_that_times_out_gets_a_number_but_a_concurrent_renewal_does_not() {
+    let timeout = ClientResponse {
+        status: 504,
+        problem: Some("timeout"),
+        outcome: Some("unknown"),
+        ..ClientResponse::default()
+    };
+    let renew = |number| lock_if(Precondition::Version(version(number)));
+
+    for renewal_response in [response(200, version(2)), timeout] {
+        let mut script = Script::default();
+        script.acquire(1);
+        script.run(N1, lock_if(Precondition::Absent), timeout);
+        script.run(N1, renew(1), renewal_response);
+        script.store(lease(2));
+
+        script.run(N1, lock_if(Precondition::Absent), timeout);
+        script.store(lease(3));
+        script.run(N1, renew(2), response(412, version(3)));
+        assert_eq!(script.band_names(), ["locked #1", "locked #1", "locked #2"]);
+    }
+}
+
+#[test]
+fn value_after_a_tombstone_gets_a_new_number_only_if_it_has_a_ttl() {
+    for (successor, name) in [(lease(3), "locked #2"), (record(3, "locked"), "locked")] {
+        let mut script = Script::default();
+        script.store(lease(1));
+        script.store(tombstone(version(2)));
+        script.store(successor);
+        assert_eq!(script.band_names()[1], name);
+    }
+}
+
+#[test]
+fn version_that_is_reported_as_current_has_not_expired() {
+    let mut script = Script::default();
+    script.acquire(1);
+    script.run(N1, lock_if(Precondition::Version(version(1))), response(412, version(1)));
+    script.acquire(2);
+
+    assert_eq!(script.details()[1], "the key holds v1");
+}
+
+#[test]
+fn expiry_tombstone_is_a_repair_only_if_it_predates_the_read() {
+    let expiry = tombstone(version(1).expiry());
+    let mut script = Script::default();
+    script.store(lease(1));
+    script.begin(GET);
+    script.observe(N1, Observation::Row { copy: Some(expiry), cause: Cause::Unknown });
+    script.send(MessageKind::ReadRepair, SubjectId::Write(expiry.version));
+    script.begin(GET);
+    script.repair(expiry);
+
+    let sent = script.events(EventKind::Sent);
+    assert_eq!(sent[0].message, Some(MessageKind::Write));
+    assert_eq!(sent[1].message, Some(MessageKind::ReadRepair));
+}

@@ -8,11 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use a3_types::Version;
 
+use super::acquisitions::acquisitions;
 use super::escaping::{printable, printable_start};
 use super::links::CausalLinks;
-use crate::observation::{
-    Excerpt, Observation, Precondition, RecordExcerpt, RequestAction, TimedObservation,
-};
+use crate::observation::{Excerpt, Observation, RecordExcerpt, RequestAction, TimedObservation};
 
 const HEAD_CHARS: usize = 8;
 const WINDOW_CHARS: usize = 16;
@@ -38,7 +37,7 @@ impl<'a> ValueNames<'a> {
         let mut names = Self { hidden_suffix_chars, ..Self::default() };
 
         // A value keeps its number, for example when a lease is renewed, until it is acquired anew.
-        let acquisitions = acquisitions(observations, links);
+        let acquisitions = acquisitions(observations, links, records);
         let mut count_by_name: BTreeMap<String, usize> = BTreeMap::new();
         let mut number_by_value = BTreeMap::new();
         let mut numbered = Vec::new();
@@ -96,19 +95,6 @@ fn requested_value<'a>(entry: &TimedObservation<'a>) -> Option<Excerpt<'a>> {
         RequestAction::Put(value) => Some(value),
         _ => None,
     }
-}
-
-/// Returns the versions that were written with "if absent", which is how a lock is acquired.
-fn acquisitions(observations: &[TimedObservation<'_>], links: &CausalLinks) -> BTreeSet<Version> {
-    let mut versions = BTreeSet::new();
-    for (index, entry) in observations.iter().enumerate() {
-        if let Observation::Request(request) = entry.observation
-            && request.condition == Some(Precondition::Absent)
-        {
-            versions.extend(links.resulting_version(observations, index));
-        }
-    }
-    versions
 }
 
 /// Returns the length of the suffix that all long values share, or zero if they all look the same.
