@@ -1,6 +1,7 @@
 //! The labels in the diagram. The layout measures them and reserves space before they are drawn.
 
 use super::canvas::Font;
+use crate::story::Source;
 use crate::{EventKind, TimelineEvent};
 
 const VALUE_CHARS_MAX: usize = 24;
@@ -54,8 +55,13 @@ pub(super) fn contents_label(event: &TimelineEvent) -> String {
     }
 }
 
+/// The tombstone of an expiry shows no version, because "expired v3" would read as if v3 had
+/// expired, rather than its predecessor.
 pub(super) fn rank_label(event: &TimelineEvent) -> String {
-    event.rank.map(|rank| format!("v{rank}")).unwrap_or_default()
+    match event.rank {
+        Some(rank) if !event.expired => format!("v{rank}"),
+        _ => String::new(),
+    }
 }
 
 /// Returns the response or request whose note belongs to an operation.
@@ -79,12 +85,12 @@ pub(super) struct BoxText {
 }
 
 impl BoxText {
-    /// Describes `count` identical operations. A single one also shows how long it took, if that
-    /// was at least `duration_min_ms`.
+    /// Describes `count` identical operations. Their duration is shown only if it was at least
+    /// `duration_min_ms`.
     pub(super) fn new(
         request: &TimelineEvent,
         response: Option<&TimelineEvent>,
-        count: usize,
+        Source { count, duration_ms, .. }: Source,
         duration_min_ms: u64,
     ) -> Self {
         let (action, options) = split_request_label(request);
@@ -114,9 +120,9 @@ impl BoxText {
                 lines.extend(wrap(&shorten(detail, DETAIL_CHARS_MAX)));
             }
 
-            let duration_ms = response.at_ms.saturating_sub(request.at_ms);
-            if count == 1 && duration_ms >= duration_min_ms {
-                lines.push((format!("took {}", rounded_duration(duration_ms)), Font::SMALL));
+            if duration_ms >= duration_min_ms {
+                let prefix = if count > 1 { "took up to" } else { "took" };
+                lines.push((format!("{prefix} {}", rounded_duration(duration_ms)), Font::SMALL));
             }
         }
 

@@ -40,8 +40,7 @@ impl Figure<'_> {
 
         let omissions = self.story.omissions.phrases().join(", ");
         if !omissions.is_empty() {
-            let text = format!("Not shown: {omissions} (see a3 dev timeline --all).");
-            y = self.draw_paragraph(y, &text, Paint::MUTED);
+            y = self.draw_omissions(y, &omissions);
         }
 
         let bottom = self.draw_legend(y + 4.0);
@@ -65,6 +64,20 @@ impl Figure<'_> {
             self.canvas.push_markup(Layer::Labels, "</g>");
         }
         y
+    }
+
+    /// Says what is not shown, and returns the position of the next line.
+    fn draw_omissions(&mut self, y: f32, omissions: &str) -> f32 {
+        let summary = format!("Not shown: {omissions}");
+        let advice = "(see a3 dev timeline --all).";
+        let text = format!("{summary} {advice}");
+        if Font::PLAIN.wrap(&text, self.text_width()).iter().any(|line| line.ends_with(advice)) {
+            return self.draw_paragraph(y, &text, Paint::MUTED);
+        }
+
+        // Keep the command on one line, so that it can be copied.
+        let y = self.draw_paragraph(y, &summary, Paint::MUTED);
+        self.draw_paragraph(y, advice, Paint::MUTED)
     }
 
     fn draw_lane_names(&mut self) {

@@ -52,6 +52,7 @@ impl Outline<'_> {
                 && matches!(event.kind, EventKind::Request | EventKind::Response)
             {
                 source.count = operation.count;
+                source.duration_ms = operation.duration_ms;
                 cause = cause.and(Some(operation.request));
             }
 
@@ -82,7 +83,7 @@ fn add_skipped_state(events: &[TimelineEvent], is_selected: &[bool]) -> Vec<Sour
             skipped.push((State::Timeout(index), index));
         } else if is_selected[index] {
             sources.extend(net_effect(events, std::mem::take(&mut skipped)));
-            sources.push(Source { index, count: 1, is_carried: false });
+            sources.push(Source { index, count: 1, duration_ms: 0, is_carried: false });
         } else if let Some(state) = State::changed_by(index, event) {
             skipped.push((state, index));
         }
@@ -95,7 +96,7 @@ fn add_skipped_state(events: &[TimelineEvent], is_selected: &[bool]) -> Vec<Sour
 /// Reduces consecutive changes to those whose effect outlasts them.
 fn net_effect(events: &[TimelineEvent], changes: Vec<(State<'_>, usize)>) -> Vec<Source> {
     let is_carried = changes.len() >= SKIPPED_CHANGES_MIN;
-    let source = |index| Source { index, count: 1, is_carried };
+    let source = |index| Source { index, count: 1, duration_ms: 0, is_carried };
     if !is_carried {
         return changes.into_iter().map(|(_, index)| source(index)).collect();
     }

@@ -45,6 +45,8 @@ pub(crate) struct Source {
     pub(crate) index: usize,
     /// How many identical requests or responses the event stands for.
     pub(crate) count: usize,
+    /// How long the slowest of these operations took.
+    pub(crate) duration_ms: u64,
     /// Whether the event lies in a skipped stretch of time, and only carries its effect forward.
     pub(crate) is_carried: bool,
 }

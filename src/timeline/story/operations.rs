@@ -14,6 +14,8 @@ pub(super) struct Operation {
     pub(super) request: usize,
     pub(super) response: Option<usize>,
     pub(super) count: usize,
+    /// How long the operation took, or the slowest one of a repetition.
+    pub(super) duration_ms: u64,
 }
 
 impl Operation {
@@ -38,6 +40,16 @@ pub(super) fn is_read(request: &TimelineEvent) -> bool {
     request.label.starts_with("GET")
 }
 
+/// Identifies what a request asks for. Its label alone has only the start of a long value.
+fn contents(request: &TimelineEvent) -> (&str, &str) {
+    // Of several attempts to write a value, only the successful one has a number, as in `ada #2`.
+    let name = request.short_value.as_deref().unwrap_or_default();
+    match name.rsplit_once(" #") {
+        Some((value, number)) if number.parse::<usize>().is_ok() => (&request.label, value),
+        _ => (&request.label, name),
+    }
+}
+
 /// Whether a response reports that the cluster failed, or never reached its client.
 pub(super) fn is_failure(event: &TimelineEvent) -> bool {
     event.kind == EventKind::Response && (event.failed || event.status >= Some(500))
@@ -54,7 +66,11 @@ pub(super) fn pair(events: &[TimelineEvent]) -> Vec<Operation> {
         };
     }
 
-    let operation = |(request, response)| Operation { request, response, count: 1 };
+    let operation = |(request, response): (usize, Option<usize>)| {
+        let end_ms = events[response.unwrap_or(request)].at_ms;
+        let duration_ms = end_ms.saturating_sub(events[request].at_ms);
+        Operation { request, response, count: 1, duration_ms }
+    };
     responses.into_iter().map(operation).collect()
 }
 
@@ -72,7 +88,7 @@ pub(super) fn without_hedges(events: &[TimelineEvent], operations: &[Operation])
     let mut busy_until = BTreeMap::new();
     for &operation in operations {
         let request = &events[operation.request];
-        let busy_until = busy_until.entry(&request.label).or_insert(0);
+        let busy_until = busy_until.entry(contents(request)).or_insert(0);
         let is_hedge = request.retry && operation.request < *busy_until;
         *busy_until = operation.end().max(*busy_until);
 
@@ -115,7 +131,8 @@ pub(super) fn fold(
             folded.extend(members);
         } else {
             let response = members.iter().filter_map(|member| member.response).max();
-            folded.push(Operation { response, count: members.len(), ..members[0] });
+            let duration_ms = members.iter().map(|member| member.duration_ms).fold(0, u64::max);
+            folded.push(Operation { response, count: members.len(), duration_ms, ..members[0] });
         }
     }
 
@@ -130,6 +147,19 @@ struct Run {
     closed_at: usize,
 }
 
+impl Run {
+    /// Whether `request` may join. A run must not span a whole fault during which it sent nothing,
+    /// because that would suggest that the key was available.
+    fn is_open_to(&self, request: usize, events: &[TimelineEvent], heals: &[usize]) -> bool {
+        let previous = self.members.last().map_or(request, |member| member.request);
+        let heals_before = |index| heals.partition_point(|heal| *heal < index);
+        let heals_between = &heals[heals_before(previous)..heals_before(request)];
+
+        request <= self.closed_at
+            && heals_between.iter().all(|heal| events[*heal].follows < Some(previous))
+    }
+}
+
 fn find_runs(events: &[TimelineEvent], operations: &[Operation]) -> Vec<Run> {
     let renewals = renewals(events);
     let heals: Vec<_> =
@@ -140,11 +170,11 @@ fn find_runs(events: &[TimelineEvent], operations: &[Operation]) -> Vec<Run> {
     let mut latest_run = BTreeMap::new();
     for &operation in operations {
         let request = &events[operation.request];
-        let signature = (&request.node, &request.label, &request.level, &request.note);
+        let signature = (&request.node, contents(request), &request.level, &request.note);
         let outcome = Outcome::new(events, operation, &renewals, &heals);
 
         let run = run_by_outcome.entry((signature, outcome)).or_insert(runs.len());
-        if runs.get(*run).is_none_or(|run| run.closed_at < operation.request) {
+        if runs.get(*run).is_none_or(|run| !run.is_open_to(operation.request, events, &heals)) {
             *run = runs.len();
             runs.push(Run { members: Vec::new(), closed_at: usize::MAX });
         }
@@ -165,6 +195,8 @@ fn find_runs(events: &[TimelineEvent], operations: &[Operation]) -> Vec<Run> {
 struct Outcome<'a> {
     status: Option<u16>,
     label: &'a str,
+    /// The full name of the request's value, including its number.
+    value_name: Option<&'a str>,
     note: Option<&'a str>,
     detail: Option<&'a str>,
     is_strict: Option<bool>,
@@ -194,6 +226,7 @@ impl<'a> Outcome<'a> {
         Self {
             status: response.status,
             label: &response.label,
+            value_name: events[operation.request].short_value.as_deref(),
             note: response.note.as_deref(),
             is_strict: response.strict,
             detail,

@@ -194,6 +194,75 @@ fn retries_are_left_out_only_if_they_overlap_an_earlier_attempt() {
 }
 
 #[test]
+fn long_values_with_the_same_label_are_neither_repetitions_nor_hedges() {
+    let mut cluster = Cluster::default();
+    for _ in 0..10 {
+        for name in ["long…ada", "long…bob"] {
+            let response = TimelineEvent { status: Some(412), ..event(EventKind::Response, 0) };
+            cluster.begin(0, "PUT long…".into(), response);
+
+            let request = cluster.events.last_mut().unwrap();
+            request.short_value = Some(name.into());
+            request.retry = true;
+        }
+        cluster.respond();
+    }
+
+    let operations = Outline::tightly_folded(&cluster.timeline()).operations;
+    assert_eq!(Vec::from_iter(operations.iter().map(|operation| operation.count)), [10, 10]);
+}
+
+#[test]
+fn repetition_spans_a_fault_only_if_it_continued_during_the_fault() {
+    for (polls, expected) in [(0, vec![("GET", 20); 2]), (1, vec![("GET", 41)])] {
+        let mut cluster = Cluster::default();
+        cluster.repeat(20, |cluster| cluster.get(0));
+        cluster.toggle_cut(2);
+        cluster.repeat(polls, |cluster| cluster.get(0));
+        cluster.toggle_cut(2);
+        cluster.repeat(20, |cluster| cluster.get(0));
+
+        assert_eq!(requests(&cluster.story()), expected);
+    }
+}
+
+#[test]
+fn repetition_shows_the_duration_of_its_slowest_member() {
+    let mut cluster = Cluster::default();
+    cluster.repeat(20, |cluster| cluster.get(0));
+    assert!(!draw(&cluster.timeline()).contains("took"));
+
+    let slow_response = cluster.events.len() - 1;
+    cluster.repeat(20, |cluster| cluster.get(0));
+    for event in &mut cluster.events[slow_response..] {
+        event.at_ms = 1500;
+    }
+    assert!(draw(&cluster.timeline()).contains(">took up to 1.5 s<"));
+}
+
+#[test]
+fn band_of_an_expiry_shows_no_version() {
+    let mut cluster = Cluster::default();
+    cluster.push(TimelineEvent { value: None, expired: true, ..record(EventKind::Stored, 0, 3) });
+
+    let svg = draw(&cluster.timeline());
+    assert!(svg.contains(">expired<"));
+    assert!(!svg.contains(">v3<"));
+}
+
+#[test]
+fn command_in_the_footer_stays_on_one_line() {
+    let mut cluster = Cluster::default();
+    cluster.toggle_cut(2);
+    cluster.repeat(10, |cluster| cluster.put(0).get(2).failing_get(1));
+
+    for count in 1..60 {
+        let svg = draw_story(&Story::latest(&cluster.timeline(), count));
+        assert!(svg.contains("a3 dev timeline --all"), "{count}");
+    }
+}
+
+#[test]
 fn contested_round_outlasts_uncontested_ones() {
     let mut cluster = Cluster::default();
     cluster.repeat(5, |cluster| cluster.put(0).vote("P1", false).vote("P2", false));

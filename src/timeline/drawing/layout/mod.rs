@@ -85,10 +85,10 @@ impl<'a> Geometry<'a> {
             .any(|event| event.kind == EventKind::Fault && event.label.starts_with("slow"));
         let duration_min_ms = if has_slow_node { 0 } else { SLOW_OPERATION_MS };
 
-        for (index, (event, count)) in story.events().enumerate() {
+        for (index, (event, &source)) in events.iter().zip(&story.sources).enumerate() {
             if event.kind == EventKind::Request {
                 let response = self.end_by_start.get(&index).map(|end| &events[*end]);
-                self.boxes.insert(index, BoxText::new(event, response, count, duration_min_ms));
+                self.boxes.insert(index, BoxText::new(event, response, source, duration_min_ms));
             }
         }
     }
