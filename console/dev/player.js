@@ -15,8 +15,7 @@ const ANOMALIES = { "stale-read": "Stale read: ", "lost-write": "Lost write: " }
 export class Player {
   /** @type {TimelineEvent[]} */
   events = [];
-  /** The picture as SVG text. */
-  source = "";
+  svg = "";
   /** The index of the selected event, or undefined while following. @type {number | undefined} */
   #at;
   #query = {};
@@ -45,7 +44,7 @@ export class Player {
   /** @param {import("../names.js").Name} [key] @param {number} [since_ms] hides earlier events */
   open(key, since_ms) {
     if (!this.#query.do || key !== this.#query.key || since_ms !== this.#query.since_ms) {
-      this.#query = { do: "timeline", key, since_ms, all: this.#query.all };
+      this.#query = { do: "timeline", key, since_ms, all: !!this.#query.all };
       this.#clear();
     }
     this.resume();
@@ -74,26 +73,26 @@ export class Player {
     // Without a status, the node is unreachable, and the page already says so.
     if (!status || this.#at !== undefined) return;
     if (!ok) this.#clear(status === 400 ? undefined : problem);
-    else if (body && body.svg !== this.source) this.#load(body);
+    else if (body && (body.svg !== this.svg || body.timeline.events.length !== this.events.length)) this.#load(body);
   }
 
   /** @param {import("../types").Problem} [problem] */
   #clear(problem) {
     this.events = [];
-    this.source = "";
+    this.svg = "";
     this.#body.hidden = true;
     const notice = problem ? empty(problem.title, problem.detail) : empty("Nothing is recorded yet", this.help);
     if (notice.textContent !== this.#none.textContent) replace(this.#none, notice);
     this.changed?.();
   }
 
-  #load({ timeline, svg: source }) {
+  #load({ timeline, svg }) {
     if (!timeline.events.length) return this.#clear();
     this.events = timeline.events;
-    this.source = source;
+    this.svg = svg;
     replace(this.#none);
     this.#body.hidden = false;
-    this.#stage.load(source, this.events);
+    this.#stage.load(svg, this.events);
     this.#draw();
     this.changed?.();
   }

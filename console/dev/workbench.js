@@ -116,7 +116,7 @@ export class Workbench {
   }
 
   #download() {
-    const href = URL.createObjectURL(new Blob([this.#player.source], { type: "application/octet-stream" }));
+    const href = URL.createObjectURL(new Blob([this.#player.svg], { type: "application/octet-stream" }));
     el("a", { href, download: `${shown(this.#key).replace(/[^\w-]+/g, "_")}.svg` }).click();
     setTimeout(() => URL.revokeObjectURL(href), 1000);
   }

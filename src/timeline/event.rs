@@ -168,6 +168,16 @@ impl TimelineEvent {
         Some(self.alert().map_or(note.clone(), |alert| format!("{alert}: {note}")))
     }
 
+    /// Returns a generous estimate of the event's size as JSON.
+    pub(crate) fn estimated_json_bytes(&self) -> usize {
+        const OTHER_FIELDS_BYTES: usize = 300;
+
+        let optional = [&self.value, &self.short_value, &self.detail, &self.note];
+        let texts = optional.into_iter().flatten().chain([&self.text, &self.label]);
+        let escaped_bytes = |text: &String| text.len() + text.matches(['"', '\\']).count();
+        OTHER_FIELDS_BYTES + texts.map(escaped_bytes).sum::<usize>()
+    }
+
     /// Returns the name of the problem that this event proves.
     pub(crate) fn alert(&self) -> Option<&str> {
         self.tag.as_deref().or(self.anomaly.map(Anomaly::name))

@@ -267,3 +267,21 @@ fn different_values_under_one_version_are_told_apart() {
     let sentences: Vec<_> = timeline.events.iter().map(|event| &event.text).collect();
     assert_eq!(sentences, ["n1 stores blue (v1)", "n2 stores red (v1)"]);
 }
+
+#[tokio::test]
+async fn full_log_of_a_binary_value_fits_into_a_reply() {
+    let recording = Recording::new();
+    recording.store(1, &[0x1f; 64]);
+    let subject = Subject { id: SubjectId::Write(version(1)), proposed: None };
+    for _ in 0..20_000 {
+        let message = Observation::Sent { to: N2, kind: MessageKind::Write, subject };
+        recording.n1.record(&key(), &message);
+    }
+
+    // The debug format escapes strings as JSON does, and has more fields.
+    let timeline = recording.timeline().await;
+    let bytes = format!("{timeline:?}").len();
+    assert!(bytes < 16 << 20, "{bytes}");
+    assert_eq!(timeline.events[0].kind, EventKind::Gap);
+    assert_eq!(timeline.events[1].kind, EventKind::Stored);
+}

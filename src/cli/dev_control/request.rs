@@ -85,13 +85,14 @@ pub(in crate::cli) enum ControlRequest {
     Setup,
     /// Returns the most recently started step and its results so far.
     StepResult,
-    /// Returns the timeline of a percent-encoded key, along with its SVG diagram.
+    /// Returns the timeline of a percent-encoded key, and optionally its SVG diagram.
     Timeline {
         key: String,
         since_ms: Option<u64>,
-        /// Whether the diagram shows every recent event, rather than the story.
-        #[serde(default)]
-        all: bool,
+        /// Whether the diagram shows every recent event, rather than the story. If this is absent,
+        /// no diagram is drawn.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        all: Option<bool>,
     },
     /// Returns the most recently used keys.
     Keys,

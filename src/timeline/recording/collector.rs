@@ -16,7 +16,7 @@ use super::frame::{self, FrameHead};
 use super::history::{ActiveFault, KeyHistories, LogEntry, RecentKey};
 use super::{Moment, now, spawn};
 use crate::observation::{GapReason, Observation, TimedObservation};
-use crate::{Timeline, analysis};
+use crate::{Timeline, TimelineEvent, analysis};
 
 /// How long a query waits for the nodes to send their buffered observations. Without a timeout, a
 /// suspended node would block the query forever.
@@ -25,6 +25,8 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 /// accumulate, so that the thread does not wake up for every commit.
 const READ_DELAY: Duration = Duration::from_millis(10);
 const SMALL_READ_BYTES: usize = 8 << 10;
+/// The limit for a timeline as JSON. It leaves space for a diagram in the 16 MiB reply of `a3 dev`.
+const TIMELINE_BYTES_MAX: usize = 12 << 20;
 const RECENT_KEYS_MAX: usize = 50;
 const NANOS_PER_MS: u64 = 1_000_000;
 
@@ -111,7 +113,7 @@ impl Collector {
         now_ms: u64,
     ) -> Option<Timeline> {
         let boot_ms = now_ms.saturating_sub(now() / NANOS_PER_MS);
-        let since = since_ms.saturating_sub(boot_ms).saturating_mul(NANOS_PER_MS);
+        let mut since = since_ms.saturating_sub(boot_ms).saturating_mul(NANOS_PER_MS);
         let state = self.0.lock();
 
         let mut end = until;
@@ -132,12 +134,30 @@ impl Collector {
             }
         }
 
-        let mut observations = state.history.observations(key, since, end)?;
-        observations.extend(gaps);
-        observations.sort_by_key(|entry| entry.at);
-        Some(analysis::build_timeline(key, &state.nodes, &observations, |at| {
-            boot_ms + at / NANOS_PER_MS
-        }))
+        // Every message repeats its value, so a small log can still yield a huge timeline.
+        let unix_ms = |at| boot_ms + at / NANOS_PER_MS;
+        let trimmed = Observation::Gap(GapReason::Trimmed);
+        let mut is_shortened = false;
+        loop {
+            let mut observations = state.history.observations(key, since, end)?;
+            observations.extend(&gaps);
+            observations.sort_by_key(|entry| entry.at);
+            if is_shortened && observations[0].observation != trimmed {
+                observations
+                    .insert(0, TimedObservation { observation: trimmed, ..observations[0] });
+            }
+
+            let timeline = analysis::build_timeline(key, &state.nodes, &observations, unix_ms);
+            let bytes: usize =
+                timeline.events.iter().map(TimelineEvent::estimated_json_bytes).sum();
+            let middle = observations[observations.len() / 2].at;
+            if bytes <= TIMELINE_BYTES_MAX || middle <= since {
+                return Some(timeline);
+            }
+
+            since = middle;
+            is_shortened = true;
+        }
     }
 
     /// Returns the keys that clients have used most recently, newest first.

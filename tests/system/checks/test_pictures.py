@@ -4,10 +4,13 @@ Leaves each picture and its JSON under target/scripts/, as picture-KEY.svg and p
 """
 
 import argparse
+import contextlib
 import itertools
+import os
 import pathlib
 import random
 import re
+import subprocess
 import threading
 import time
 from collections.abc import Iterator
@@ -41,6 +44,20 @@ def check_picture(dev: DevCluster, key: str, *patterns: str) -> str:
     for pattern in patterns:
         assert re.search(pattern, text), text
     return text
+
+
+def count_lines_on_terminal(dev: DevCluster, key: str) -> int:
+    screen, terminal = os.openpty()
+    lines = 0
+    with subprocess.Popen([dev.binary, "dev", "timeline", key, "--dir", str(dev.directory)], stdout=terminal) as process:
+        os.close(terminal)
+        with contextlib.suppress(OSError):  # Linux reports the end of the output as an error.
+            while chunk := os.read(screen, 4096):
+                lines += chunk.count(b"\n")
+    os.close(screen)
+
+    assert process.returncode == 0
+    return lines
 
 
 def poll_through_partition(dev: DevCluster, key: str, levels: dict[str, str]) -> None:
@@ -81,8 +98,8 @@ def test_polling(dev: DevCluster, clients: str) -> None:
     poll_through_partition(dev, key, levels)
 
     check_picture(dev, key, "PUT blue", "PUT green", r"GET \u00d7\d+", "STALE READ", "n3 is cut off")
-    assert len(dev.dev("timeline", key).splitlines()) < POLLS / 4
-    assert dev.dev("timeline", key, "--all").count("sends GET") >= POLLS
+    assert count_lines_on_terminal(dev, key) < POLLS / 4
+    assert dev.dev("timeline", key).count("sends GET") >= POLLS
     assert dev.dev("timeline", key, "--all", "-o", "svg").count(">GET<") >= POLLS
 
 

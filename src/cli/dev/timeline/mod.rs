@@ -2,6 +2,7 @@
 
 pub(super) mod service;
 
+use std::io::{self, IsTerminal as _};
 use std::path::{Path, PathBuf};
 
 use a3_ports::Clock as _;
@@ -77,9 +78,12 @@ impl TimelineArgs {
         let Some(KeyArg(key)) = &self.key else { return self.print_keys(&dir).await };
 
         let timeline = fetch(&dir, key, self.since).await?;
+
+        // Scripts and lessons count lines, so only a terminal gets folded text.
+        let should_fold = !self.all && io::stdout().is_terminal();
         let rendered = match self.format {
             TimelineFormat::Json => return output::print_json(&timeline),
-            TimelineFormat::Text if self.all => render_text(&Story::complete(&timeline)),
+            TimelineFormat::Text if !should_fold => render_text(&Story::complete(&timeline)),
             TimelineFormat::Text => render_text(&Story::without_repetitions(&timeline)),
             TimelineFormat::Svg if self.all => draw_story(&Story::complete(&timeline)),
             TimelineFormat::Svg => draw(&timeline),
@@ -116,7 +120,7 @@ pub(super) async fn fetch(
     a3_types::Key::new(key.to_vec()).map_err(|error| CliError::Usage(error.to_string()))?;
     let key = percent_encode(key, NON_ALPHANUMERIC).to_string();
     let reply: TimelineReply =
-        send_request(dir, &ControlRequest::Timeline { key, since_ms, all: false }).await?;
+        send_request(dir, &ControlRequest::Timeline { key, since_ms, all: None }).await?;
     Ok(reply.timeline)
 }
 

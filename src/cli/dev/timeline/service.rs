@@ -26,6 +26,7 @@ const CONSOLE_EVENTS_MAX: usize = 2000;
 #[derive(Serialize, Deserialize)]
 pub(in crate::cli::dev) struct TimelineReply {
     pub(super) timeline: Timeline,
+    /// Empty unless the request asked for a diagram.
     svg: String,
 }
 
@@ -56,7 +57,7 @@ pub(in crate::cli::dev) fn timeline(
     collector: &Collector,
     key: &str,
     since_ms: Option<u64>,
-    draws_all_events: bool,
+    draws_all_events: Option<bool>,
     cutoff: Moment,
 ) -> Result<TimelineReply, CliError> {
     let key: Vec<u8> = percent_decode_str(key).collect();
@@ -68,10 +69,10 @@ pub(in crate::cli::dev) fn timeline(
         ))
     })?;
 
-    let svg = if draws_all_events {
-        draw_story(&Story::latest(&timeline, CONSOLE_EVENTS_MAX))
-    } else {
-        draw(&timeline)
+    let svg = match draws_all_events {
+        Some(true) => draw_story(&Story::latest(&timeline, CONSOLE_EVENTS_MAX)),
+        Some(false) => draw(&timeline),
+        None => String::new(),
     };
     Ok(TimelineReply { svg, timeline })
 }
