@@ -279,12 +279,9 @@ impl<'a> Narrator<'a> {
         cause: Cause,
     ) -> TimelineEvent {
         let version = copy.map(|copy| copy.version);
-        let text = match version {
-            Some(version) => {
-                format!(
-                    "{node} keeps {} as a hint for {target}",
-                    self.names.describe_record(version)
-                )
+        let text = match copy {
+            Some(copy) => {
+                format!("{node} keeps {} as a hint for {target}", self.names.describe_copy(&copy))
             }
             None if cause == Cause::Expiry => {
                 format!("{node} drops its hint for {target}, which is too old")
@@ -296,6 +293,8 @@ impl<'a> Narrator<'a> {
             kind: if copy.is_some() { EventKind::Hinted } else { EventKind::HintRemoved },
             text,
             peer: Some(target.to_string()),
+            value: copy.and_then(|copy| copy.value).map(names::format_value),
+            short_value: copy.and_then(|copy| self.short_value(copy)),
             ..self.names.event_for_version(version)
         }
     }

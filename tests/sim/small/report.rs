@@ -74,7 +74,11 @@ pub(super) fn marked_timeline(found: &Counterexample) -> Timeline {
             .position(|event| event.kind == EventKind::Response && event.follows == Some(request));
 
         let event = &mut events[response.unwrap_or(request)];
-        event.tag = Some("VIOLATION".into());
+        if offender.receipt().is_some() {
+            // The timeline derives the color from the version, which two writes may now share.
+            event.value = offender.request.text().map(str::to_owned);
+        }
+        event.tag = Some("BUG".into());
         event.note = Some(found.violation.summary());
     }
     timeline
