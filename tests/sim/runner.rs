@@ -39,7 +39,8 @@ pub(crate) struct Limits {
 struct Progress {
     world: OnceLock<Arc<World>>,
     first_panic: OnceLock<Violation>,
-    stalled_secs: AtomicU64,
+    /// The runtime holds only this counter, because holding the world would form a reference cycle.
+    stalled_secs: Arc<AtomicU64>,
 }
 
 thread_local! {
@@ -60,7 +61,7 @@ pub(crate) fn run(
     let (sender, receiver) = mpsc::channel();
     let shared = progress.clone();
     std::thread::spawn(move || {
-        let verdict = virtual_runtime(shared.clone()).block_on(async {
+        let verdict = virtual_runtime(shared.stalled_secs.clone()).block_on(async {
             let world = shared.world.get_or_init(|| World::new(settings, traced));
             PROGRESS.with(|progress| drop(progress.set(shared.clone())));
 
@@ -77,12 +78,12 @@ pub(crate) fn run(
     Run { world: progress.world.get().expect("the world was built").clone(), verdict }
 }
 
-fn virtual_runtime(progress: Arc<Progress>) -> tokio::runtime::Runtime {
+fn virtual_runtime(stalled_secs: Arc<AtomicU64>) -> tokio::runtime::Runtime {
     tokio::runtime::Builder::new_current_thread()
         .enable_time()
         .start_paused(true)
         // Virtual time advances whenever the runtime is idle.
-        .on_thread_park(move || progress.stalled_secs.store(0, Ordering::Relaxed))
+        .on_thread_park(move || stalled_secs.store(0, Ordering::Relaxed))
         .build()
         .unwrap()
 }
