@@ -26,7 +26,7 @@ use layout::TWO_ROW_HEADER_ADVICE;
 use super::line::{LineError, LineFields, NumberedLine};
 use super::ndjson::line_too_long_error;
 use quotes::{BackslashEscapes, QuoteState, SpaceFilter};
-use width::{MeasuredRow, WidthCheck};
+use width::{MeasuredRow, SplitSign, WidthCheck};
 
 /// The maximum number of cells per row. It is generous because spreadsheets add empty columns.
 const CELLS_MAX: usize = 1024;
@@ -142,9 +142,13 @@ impl CsvRows {
 
     fn measure(&self, row: CsvRow, line: NumberedLine) -> MeasuredRow {
         // The cells of a rejected row may no longer be in the buffer.
-        let has_space_after_separator = line.1.is_ok()
-            && (1..row.cell_count).any(|index| self.cell(row, index).starts_with(b" "));
-        MeasuredRow { line, cells: row.cell_count, bytes: row.bytes, has_space_after_separator }
+        let is_too_wide = line.1.is_ok() && row.cell_count > self.layout.columns.len();
+        let sign_before = |index: usize| {
+            let previous = self.cell(row, index - 1);
+            SplitSign::between(previous, self.layout.separator, self.cell(row, index))
+        };
+        let split_sign = if is_too_wide { (1..row.cell_count).find_map(sign_before) } else { None };
+        MeasuredRow { line, cells: row.cell_count, bytes: row.bytes, split_sign }
     }
 
     /// Reads the next row into `cell_bytes` and `cell_ends`, and returns the line on which it

@@ -32,13 +32,12 @@ impl QuoteState {
 
 /// Detects a row that escapes its quotes as `\"` instead of `""`, which `csv_core` would garble.
 ///
-/// That sequence also occurs in valid CSV, as in `"C:\"`. It therefore counts only in a cell whose
-/// quoting is otherwise invalid.
+/// That sequence also occurs in valid CSV, as in `"C:\"`. It therefore counts only in a quoted cell
+/// that continues after its closing quote. An unquoted cell is stored byte for byte.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct BackslashEscapes {
     follows_backslash: bool,
     is_quoted_cell: bool,
-    cell_has_plain_quote: bool,
     cell_has_escaped_quote: bool,
     pub(super) is_detected: bool,
 }
@@ -51,14 +50,7 @@ impl BackslashEscapes {
             self.is_quoted_cell = byte == b'"';
         }
 
-        if byte == b'"' && self.follows_backslash {
-            self.cell_has_escaped_quote = true;
-            // Unquoted JSON has a plain quote first, and tab-separated cells are often raw text.
-            self.is_detected |= !self.cell_has_plain_quote && separator != b'\t';
-        } else if byte == b'"' {
-            self.cell_has_plain_quote = true;
-        }
-
+        self.cell_has_escaped_quote |= byte == b'"' && self.follows_backslash;
         let is_text_after_closing_quote = self.is_quoted_cell
             && state.next(byte, separator) == QuoteState::Unquoted
             && !byte.is_ascii_whitespace();

@@ -200,6 +200,15 @@ fn shifted_row_is_rejected_but_a_comma_after_every_row_is_not() {
         ("a,1,200,\nb,2,\n", &[2]),
         ("a,1,\nb,1,200,\nc,1,300,\nd,4,\n", &[3, 4]),
         ("a,1,,\nb,1,200,,\nc,3,,\n", &[3]),
+        ("a,Lopez, Maria,\nb,Diaz, Ana,\nc,Bob,\n", &[2, 3]),
+        ("a,1,\nb,$1,200.50,\n", &[3]),
+        ("a,1,60\nb,2,60,\n", &[]),
+        ("a,1,600s\nb,2,600s,\n", &[]),
+        ("a,1,60\nuser1,200,3600,\n", &[]),
+        ("a,1,60\nb,2,60,\nc,3,600,\n", &[]),
+        ("a,1,200,\nb,2,300,\n", &[]),
+        ("a, 1,x,\nb, 2,x,\n", &[]),
+        ("a,1,200,\n", &[]),
         ("a,1,x,\n", &[]),
         ("a, 1,x,\nb,2,x,\nc,3,x", &[]),
         (&"a,1,x,\n".repeat(200), &[]),
@@ -214,10 +223,11 @@ fn shifted_row_is_rejected_but_a_comma_after_every_row_is_not() {
 fn quote_escaped_with_a_backslash_is_rejected_but_other_backslashes_are_not() {
     let rejected = |cell: &str| rejected_lines(&format!("key,value\na,{cell}\nb,2\n"));
 
-    for cell in [r#""say \"hi\"""#, r#""a 5\" disk""#, r#""{\"a\":1}""#, r#"say \"hi\""#] {
+    for cell in [r#""say \"hi\"""#, r#""a 5\" disk""#, r#""{\"a\":1}""#] {
         assert_eq!(rejected(cell), [2], "{cell}");
     }
     for cell in [r#""C:\""#, r#""C:\" "#, r#""{""a"":""\""x""}""#, r#"{"a":"\"x"}"#, r"C:\"] {
         assert!(rejected(cell).is_empty(), "{cell}");
     }
+    assert!(rejected(r#"echo \"hi\""#).is_empty());
 }
