@@ -261,17 +261,20 @@ impl DevClusterPlan {
         flag("grpc-port", node.mesh_port.to_string().into());
         flag("replication-factor", self.rf.to_string().into());
 
+        // Nodes that were added later are seeds too, once they have data. Otherwise, a founder that
+        // has lost its data could bootstrap a second cluster instead of rejoining them.
+        let is_seed = |other: &&DevNodePlan| {
+            other.number <= self.initial_node_count
+                || other.number < node.number
+                || (other.number > node.number && other.data_dir.exists())
+        };
+        let seeds: Vec<_> = all.iter().filter(is_seed).map(DevNodePlan::mesh_address).collect();
+
         // Omit the seeds in a single-node cluster, so that the node bootstraps immediately instead
         // of searching for peers first.
-        if self.initial_node_count > 1 || node.number > 1 {
-            let seeds = all
-                .iter()
-                .filter(|n| n.number <= self.initial_node_count || n.number < node.number);
+        if seeds.len() > 1 || node.number > 1 {
             flag("cluster-size", self.initial_node_count.to_string().into());
-            flag(
-                "seeds",
-                seeds.map(DevNodePlan::mesh_address).collect::<Vec<_>>().join(",").into(),
-            );
+            flag("seeds", seeds.join(",").into());
         }
 
         if let Some(ca) = &self.ca_path {
@@ -366,6 +369,16 @@ mod tests {
 
         let result = plan.plan_node(101);
         assert!(matches!(result, Err(CliError::Usage(_))), "its REST port would be n1's mesh port");
+    }
+
+    #[test]
+    fn sole_founder_is_seeded_with_an_added_node_that_has_data() {
+        let dir = tempfile::tempdir().unwrap();
+        let plan = DevClusterPlan::new(1, 1, Some(9001), Some(9101), dir.path()).unwrap();
+        std::fs::create_dir(node_data_dir(dir.path(), 2)).unwrap();
+
+        let line = command_line(&plan, 2, &plain(1));
+        assert!(line.contains("--seeds 127.0.0.1:9101,127.0.0.1:9102 "), "{line}");
     }
 
     #[test]
