@@ -56,6 +56,7 @@ impl Client {
             None => dev_nodes::addresses_of_cluster_at(DEFAULT_ADDRESS).await,
         };
         let Some(running) = running else {
+            dev_nodes::warn_if_own_cluster_bypassed(DEFAULT_ADDRESS);
             return Ok(DEFAULT_ADDRESS.to_owned());
         };
 

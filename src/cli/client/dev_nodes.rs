@@ -9,6 +9,7 @@ use tokio::time::timeout;
 
 use crate::cli::client::credentials::use_dev_cluster;
 use crate::cli::client::host::DEFAULT_ADDRESS;
+use crate::cli::dev_control::marker::marked_clusters;
 use crate::cli::dev_control::request::ControlRequest;
 use crate::cli::dev_control::socket::{
     DIR_VARIABLE, find_cluster_dir, request_state, running_clusters,
@@ -19,6 +20,8 @@ use crate::cli::{CliError, output};
 /// How long a command without `--host` waits for `a3 dev` to list its nodes. The limit is needed
 /// because `a3 dev` does not reply while it is starting up.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
+/// The most addresses to suggest for `A3_HOST`. Three allow for failover and still fit on a line.
+pub(in crate::cli) const SUGGESTED_HOSTS_MAX: usize = 3;
 
 /// Returns the address of a node in the cluster that [`find_cluster_dir`] locates.
 ///
@@ -71,36 +74,34 @@ pub(in crate::cli) async fn addresses_in_dir(dir: &Path) -> Result<Vec<String>, 
 }
 
 /// Returns the addresses of the running nodes, if `address` belongs to one of this user's `a3 dev`
-/// clusters. Warns if the user has a cluster elsewhere, because on a shared machine `address` is
-/// then likely to be someone else's.
+/// clusters that were started without `--dir`.
 pub(in crate::cli) async fn addresses_of_cluster_at(address: &str) -> Option<Vec<String>> {
     let dirs = running_clusters(&std::env::temp_dir()).await.ok()?;
     let requests =
         dirs.iter().map(|dir| timeout(REPLY_TIMEOUT, request_state(dir, &ControlRequest::Ls)));
     let replies = join_all(requests).await;
-    let clusters: Vec<DevState> =
-        replies.into_iter().filter_map(|reply| reply.ok()?.ok()).collect();
-
-    let addresses = clusters.iter().find_map(|state| running_addresses(state, address));
-    if addresses.is_none()
-        && let Some(own_node) = clusters.iter().flat_map(DevState::running_nodes).next()
-    {
-        warn_about_bypassed_cluster(address, &own_node.http_address);
-    }
-    addresses
+    let mut clusters = replies.into_iter().filter_map(|reply| reply.ok()?.ok());
+    clusters.find_map(|state| running_addresses(&state, address))
 }
 
-/// Prints the warning once, however often the command retries. It is suppressed with `-o json`,
+/// Warns if this user runs `a3 dev`, but not at `address`. On a shared machine, that address is
+/// then likely to be someone else's.
+///
+/// The warning is printed once, however often the command retries. It is suppressed with `-o json`,
 /// where stderr must contain only JSON.
-fn warn_about_bypassed_cluster(address: &str, own_address: &str) {
+pub(in crate::cli) fn warn_if_own_cluster_bypassed(address: &str) {
     static WARNING: Once = Once::new();
-    if output::is_json_requested() {
+
+    let clusters = marked_clusters(&std::env::temp_dir());
+    let Some(own_cluster) = clusters.first() else { return };
+    if output::is_json_requested() || clusters.iter().flatten().any(|own| own == address) {
         return;
     }
 
+    let hosts = own_cluster[..own_cluster.len().min(SUGGESTED_HOSTS_MAX)].join(",");
     let warning = format!(
         "a3: warning: using {address}, which is not part of your a3 dev cluster\n  \
-         to use your own cluster: export A3_HOST={own_address}"
+         to use your own cluster: export A3_HOST={hosts}"
     );
     WARNING.call_once(|| output::print_note(&warning));
 }

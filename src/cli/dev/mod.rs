@@ -35,6 +35,7 @@ use tokio::time::{Instant, sleep};
 
 use super::client::{self, Client, fetch};
 use super::cluster::ring;
+use super::dev_control::marker::ClusterMarker;
 use super::dev_control::socket::{self, ControlListener};
 use super::{CliError, output};
 use crate::rest::cluster::ClusterBody;
@@ -208,6 +209,7 @@ impl Dev {
             .map_err(|e| CliError::Failed(format!("cannot install signal handlers: {e}")))?;
         let control = ControlListener::listen(dir).await?;
         let security = DevSecurity::prepare(dir, self.secure)?;
+        let marker = self.create_marker(&cluster);
 
         if !has_parent {
             output::print_note(&format!("starting in {}", dir.display()));
@@ -238,6 +240,7 @@ impl Dev {
         running.show_logs();
         running.tasks.stop().await;
         running.cluster.stop(kill, &mut signals).await;
+        drop(marker);
         drop(control);
 
         let cleanup = self.clean_up(&running.cluster, &workspace, result.is_err());
@@ -245,6 +248,18 @@ impl Dev {
             output::print_note(&report);
         }
         result.and(cleanup)
+    }
+
+    /// Lets commands in other terminals notice that they bypass this cluster. The marker serves
+    /// only that warning, so the cluster also starts if it cannot be written.
+    fn create_marker(&self, cluster: &DevCluster) -> Option<ClusterMarker> {
+        if self.for_command {
+            return None;
+        }
+
+        let members = cluster.node_rows().into_iter();
+        let addresses: Vec<String> = members.map(|row| row.http_address).collect();
+        ClusterMarker::create(&std::env::temp_dir(), &addresses).ok()
     }
 
     /// Removes the directory of a stopped cluster, or tells the user that it was kept.

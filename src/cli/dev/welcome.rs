@@ -7,12 +7,10 @@ use super::lessons::lesson::BUILT_IN_LESSON_SOURCES;
 use super::plan::{DevNodePlan, quoted_path, shell_quote};
 use super::process::is_on_path;
 use super::secure::DevSecurity;
+use crate::cli::client::dev_nodes::SUGGESTED_HOSTS_MAX;
 use crate::cli::client::host::DEFAULT_ADDRESS;
 use crate::cli::dev_control::socket::{DIR_VARIABLE, is_discoverable};
 use crate::cli::output::terminal::wrap_for;
-
-/// The most addresses to suggest for `A3_HOST`. Three allow for failover and still fit on a line.
-const SUGGESTED_HOSTS_MAX: usize = 3;
 
 /// The directory and credential files that belong to a cluster.
 pub(super) struct DevWorkspace<'a> {
@@ -25,7 +23,7 @@ pub(super) struct DevWorkspace<'a> {
 /// Returns the welcome text. Every command in it can be pasted into another terminal as is.
 pub(super) fn welcome_text(cluster: &DevCluster, workspace: &DevWorkspace<'_>) -> String {
     let nodes: Vec<&DevNodePlan> = cluster.running_nodes().map(|(node, _)| node).collect();
-    let mut paragraphs = vec![other_terminal_instructions(cluster, workspace.dir)];
+    let mut paragraphs = vec![other_terminal_instructions(cluster, workspace)];
     if let Some((first, last)) = nodes.first().zip(nodes.last()) {
         paragraphs.push(suggestions(first, last, workspace.security.as_ref()));
     }
@@ -38,8 +36,6 @@ pub(super) fn welcome_text(cluster: &DevCluster, workspace: &DevWorkspace<'_>) -
     if let Some(files) = &workspace.security {
         paragraphs
             .push(wrap(format!("The console's access token is in {}", files.token.display())));
-        let ca = quoted_path(&files.ca);
-        paragraphs.push(format!("To use a3 without --host:\n  export CLUSTER_CA={ca}"));
     }
 
     for node in cluster.stopped_nodes() {
@@ -53,7 +49,8 @@ pub(super) fn welcome_text(cluster: &DevCluster, workspace: &DevWorkspace<'_>) -
 }
 
 /// Tells the user what another terminal needs in order to find this binary and this cluster.
-fn other_terminal_instructions(cluster: &DevCluster, dir: &Path) -> String {
+fn other_terminal_instructions(cluster: &DevCluster, workspace: &DevWorkspace<'_>) -> String {
+    let dir = workspace.dir;
     let mut commands = Vec::new();
     if !is_on_path(&cluster.binary) {
         commands.push(format!("alias a3={}", shell_quote(&quoted_path(&cluster.binary))));
@@ -65,6 +62,9 @@ fn other_terminal_instructions(cluster: &DevCluster, dir: &Path) -> String {
         let nodes = cluster.running_nodes().take(SUGGESTED_HOSTS_MAX);
         let hosts: Vec<_> = nodes.map(|(node, _)| node.http_host().to_string()).collect();
         commands.push(format!("export A3_HOST={}", hosts.join(",")));
+    }
+    if let Some(files) = &workspace.security {
+        commands.push(format!("export CLUSTER_CA={}", quoted_path(&files.ca)));
     }
 
     if commands.is_empty() {

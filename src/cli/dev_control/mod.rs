@@ -4,6 +4,7 @@
 //! socket, and `dev` uses `client`.
 
 pub(in crate::cli) mod load_report;
+pub(in crate::cli) mod marker;
 pub(in crate::cli) mod request;
 pub(in crate::cli) mod socket;
 pub(in crate::cli) mod state;

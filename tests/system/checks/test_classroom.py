@@ -3,6 +3,7 @@
 import contextlib
 import os
 import pathlib
+import re
 import shutil
 import subprocess
 from collections.abc import Iterator
@@ -60,6 +61,23 @@ def test_neighbor(tmp_path: pathlib.Path) -> None:
         check("warning" not in a3(second, "ls -o json"), "JSON output stays JSON")
         check("warning" not in a3(second, "ls", A3_HOST="127.0.0.1:9001"), "the variable silences the warning")
         check("warning" not in a3(first, "ls"), "the owner of port 8001 is not warned")
+
+
+def test_own_directory(tmp_path: pathlib.Path) -> None:
+    """The warning and the banner's exports also work with --dir and --secure."""
+    first = tmp_path / "first"
+    second = tmp_path / "second"
+    with private_ports(), running(first, "--nodes=1", f"--dir={first}/data"):
+        with running(second, "--nodes=1", f"--dir={second}/data", "--base-port=9001", "--secure") as banner:
+            check("not part of your a3 dev cluster" in a3(second, "ls"), "a command without a host warns")
+            check("warning" not in a3(first, "ls"), "the owner of port 8001 is not warned")
+
+            instructions = banner.partition("See it")[0]
+            exports = dict(re.findall(r"export (\w+)=(\S+)", instructions))
+            a3(second, "put color blue", **exports)
+            check(a3(second, "get color", **exports) == "blue", "the exports include the credentials")
+
+        check("warning" not in a3(second, "ls"), "a stopped cluster causes no warning")
 
 
 def test_logout(tmp_path: pathlib.Path) -> None:
