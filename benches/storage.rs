@@ -19,7 +19,7 @@ use a3_ports::{
 use a3_storage::{Options, SqliteStore, SyncMode};
 use a3_types::{
     Accepted, Ballot, ClusterId, Content, Hlc, IdempotencyHistory, Key, NodeNum, OpId, Record,
-    TokenSeed, Version, Writer,
+    TokenSeed, Version, WriterId,
 };
 use rusqlite::{Connection, params};
 use smallvec::smallvec;
@@ -205,13 +205,13 @@ impl Inbox for Tray {
 fn write(number: u64, hlc: u64) -> ReplicaRequest {
     let key = key(number);
     let content = Content::value(vec![number as u8; 100]);
-    let record = Record::new(&key, Version::plain(Hlc(hlc), Writer(1)), Hlc(hlc), content);
+    let record = Record::new(&key, Version::plain(Hlc(hlc), WriterId(1)), Hlc(hlc), content);
     ReplicaRequest::Write { key, record }
 }
 
 fn accept(number: u64, ballot: Ballot) -> ReplicaRequest {
     let key = key(number);
-    let version = Version { rmw: 2, ..Version::plain(Hlc(1), Writer(1)) };
+    let version = Version { rmw: 2, ..Version::plain(Hlc(1), WriterId(1)) };
     let record =
         Some(Record::new(&key, version, ballot.hlc, Content::value(vec![number as u8; 100])));
     let accepted = Accepted {
@@ -276,7 +276,7 @@ fn store() {
             None => {
                 hlc += 1;
                 let (number, ballot) =
-                    (entropy.below(KEYS), Ballot { hlc: Hlc(hlc), writer: Writer(1) });
+                    (entropy.below(KEYS), Ballot { hlc: Hlc(hlc), writer: WriterId(1) });
                 open = Some((number, ballot));
                 ReplicaRequest::Prepare { key: key(number), ballot, results_of: Vec::new() }
             }

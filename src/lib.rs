@@ -62,6 +62,7 @@
 
 pub mod cli;
 pub mod config;
+mod former_names;
 pub mod http;
 pub mod mesh;
 pub mod rest;

@@ -46,7 +46,7 @@ fn parse_arguments() -> Result<(Cli, bool), clap::Error> {
 
     // Rendering the grouped help page takes time, so skip it when a subcommand was given.
     if arguments.get(1).and_then(|name| command.find_subcommand(name)).is_none() {
-        command = help::with_groups(command);
+        command = help::with_command_groups(command);
     }
 
     let matches = command.try_get_matches_from(arguments).map_err(habits::with_advice)?;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use a3_types::AccessId;
+use a3_types::AccessTokenId;
 use clap::{Args, Subcommand};
 use hyper::Method;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
@@ -186,7 +186,7 @@ fn resolve_token_id(text: &str, known: &TokensBody) -> Result<String, CliError> 
     let is_listed =
         |id: &str| known.tokens.iter().any(|token| token.id == id && !token.name.is_empty());
 
-    if let Some(start) = TokenSigner::find_in(text) {
+    if let Some(start) = TokenSigner::find_token_offset(text) {
         let token = text[start..].trim_end();
         let id = TokenSigner::unverified_claims(token)
             .map(|claims| claims.id.0)
@@ -201,7 +201,7 @@ fn resolve_token_id(text: &str, known: &TokensBody) -> Result<String, CliError> 
     }
 
     // An ID that this node does not list may still be known to another member.
-    if let Some(id) = AccessId::parse(text) {
+    if let Some(id) = AccessTokenId::parse(text) {
         return Ok(id.0);
     }
 

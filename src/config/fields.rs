@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use a3_protocol::topology::bootstrap::JoinMode;
-use a3_types::{Features, NodeNum, PrefixRules, Ttl};
+use a3_types::{FeatureLevel, NodeNum, PrefixRules, Ttl};
 
 use super::reader::{SettingReader, narrow_integer};
 use super::table;
@@ -63,7 +63,7 @@ pub struct Config {
     /// The number of nodes that bootstrap the cluster together, from 1 to
     /// [`MEMBERS_MAX`](a3_types::limits::MEMBERS_MAX).
     pub cluster_size: u16,
-    pub features_max: Option<Features>,
+    pub features_max: Option<FeatureLevel>,
     pub data_dir: PathBuf,
     pub debug_log: bool,
     pub durability: Durability,
@@ -178,7 +178,7 @@ impl SettingReader<'_> {
             features_max: self
                 .optional_number(&table::FEATURE_LEVEL_MAX)
                 .map(narrow_integer)
-                .map(Features),
+                .map(FeatureLevel),
             rejoin: self.boolean(&table::REJOIN),
             drain_time: self.duration(&table::DRAIN_TIME),
             replication_factor: narrow_integer(self.number(&table::REPLICATION_FACTOR)),
@@ -199,9 +199,9 @@ impl SettingReader<'_> {
             memory_bytes_max: self.optional_number(&table::MEMORY_BYTES_MAX),
             cache_bytes_max: self.optional_number(&table::CACHE_BYTES_MAX),
             value_bytes_max: narrow_integer(self.number(&table::VALUE_BYTES_MAX)),
-            value_limits: self.sizes(&table::PREFIX_BYTES_MAX),
-            watermarks: self.percentages(&table::PREFIX_DISK_MAX),
-            default_ttls: self.ttls(&table::DEFAULT_TTL),
+            value_limits: self.size_rules(&table::PREFIX_BYTES_MAX),
+            watermarks: self.percent_rules(&table::PREFIX_DISK_MAX),
+            default_ttls: self.ttl_rules(&table::DEFAULT_TTL),
             clock_skew_max: self.duration(&table::CLOCK_SKEW_MAX),
             request_timeout: self.duration(&table::REQUEST_TIMEOUT),
             cors_origins: self.list(&table::CORS_ORIGINS),

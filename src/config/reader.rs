@@ -13,7 +13,7 @@ use super::table::{self, Setting, SettingKind};
 
 /// The maximum number of prefix rules per setting. It is kept low because every write is checked
 /// against all of the rules.
-const RULES_MAX: usize = 64;
+const PREFIX_RULES_MAX: usize = 64;
 
 /// A setting's parsed value.
 pub(super) enum SettingValue {
@@ -123,7 +123,7 @@ impl SettingReader<'_> {
         if let Some(SettingValue::List(list)) = self.value(setting) { list } else { Vec::new() }
     }
 
-    pub(super) fn ttls(&mut self, setting: &'static Setting) -> PrefixRules<Option<Ttl>> {
+    pub(super) fn ttl_rules(&mut self, setting: &'static Setting) -> PrefixRules<Option<Ttl>> {
         if let Some(SettingValue::Ttls(rules)) = self.value(setting) {
             rules
         } else {
@@ -131,7 +131,7 @@ impl SettingReader<'_> {
         }
     }
 
-    pub(super) fn sizes(&mut self, setting: &'static Setting) -> PrefixRules<usize> {
+    pub(super) fn size_rules(&mut self, setting: &'static Setting) -> PrefixRules<usize> {
         if let Some(SettingValue::Sizes(rules)) = self.value(setting) {
             rules
         } else {
@@ -139,7 +139,7 @@ impl SettingReader<'_> {
         }
     }
 
-    pub(super) fn percentages(&mut self, setting: &'static Setting) -> PrefixRules<u8> {
+    pub(super) fn percent_rules(&mut self, setting: &'static Setting) -> PrefixRules<u8> {
         if let Some(SettingValue::Percentages(rules)) = self.value(setting) {
             rules
         } else {
@@ -224,7 +224,7 @@ fn parse_rules<T>(text: &str, parse_rule: fn(&str) -> Option<T>) -> Option<Prefi
     let rules: PrefixRules<T> = split_list(text).map(parse_pair).collect::<Option<_>>()?;
 
     let prefixes_are_unique = rules.0.len() == split_list(text).count();
-    (prefixes_are_unique && rules.0.len() <= RULES_MAX).then_some(rules)
+    (prefixes_are_unique && rules.0.len() <= PREFIX_RULES_MAX).then_some(rules)
 }
 
 fn parse_ttl_rule(text: &str) -> Option<Option<Ttl>> {

@@ -31,8 +31,8 @@ use super::request::query::NoParameters;
 /// The console's content security policy. The page may only load its own files and send requests to
 /// its own node. Trusted Types keep its scripts from inserting strings as HTML, except for the
 /// timeline diagram that `dev/stage.js` shows.
-const CONTENT_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; \
-    img-src 'self'; connect-src 'self'; base-uri 'none'; form-action 'none'; \
+const CONTENT_SECURITY_POLICY_VALUE: &str = "default-src 'none'; script-src 'self'; \
+    style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; form-action 'none'; \
     frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types timeline";
 /// Lets the page of an `a3 dev` node check that the browser can reach another node before it moves
 /// there. The user may have forwarded only one port.
@@ -149,7 +149,7 @@ pub(super) fn page_response(headers: &HeaderMap, is_dev_node: bool) -> Response 
     let mut response = asset_response(&ASSETS[0], headers);
     if is_dev_node
         && let Ok(policy) =
-            CONTENT_POLICY.replace("connect-src 'self'", DEV_CONNECT_SOURCES).parse()
+            CONTENT_SECURITY_POLICY_VALUE.replace("connect-src 'self'", DEV_CONNECT_SOURCES).parse()
     {
         response.headers_mut().insert(CONTENT_SECURITY_POLICY, policy);
     }
@@ -172,7 +172,8 @@ fn asset_response(asset: &Asset, request_headers: &HeaderMap) -> Response {
     headers.insert(ETAG, etag);
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
-    headers.insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static(CONTENT_POLICY));
+    headers
+        .insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static(CONTENT_SECURITY_POLICY_VALUE));
     headers.insert(REFERRER_POLICY, HeaderValue::from_static("no-referrer"));
     if asset.content_type == HTML_CONTENT_TYPE {
         headers.insert(VARY, HeaderValue::from_static("accept"));

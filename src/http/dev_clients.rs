@@ -17,7 +17,7 @@ use super::options::{DevPanel, Options};
 use super::request::key::key_from_path;
 use super::server::accept::LostResponse;
 use super::server::audit::redact_token;
-use super::server::sites::{is_from_other_site, is_safe};
+use super::server::sites::{is_from_other_site, is_safe_method};
 
 /// Log lines with this target are echoed in the `a3 dev` terminal.
 pub const DEV_LOG_TARGET: &str = "a3::dev::advice";
@@ -35,7 +35,7 @@ const ORIGIN_BYTES_MAX: usize = 300;
 const LOG_INTERVAL: Duration = Duration::from_millis(100);
 /// The burst allowance of the log rate limiter, expressed as time. Each logged request uses up one
 /// [`LOG_INTERVAL`] of the allowance, so a burst of 10,000 requests can be logged.
-const LOG_BURST: Duration = Duration::from_secs(1000);
+const LOG_BURST_ALLOWANCE: Duration = Duration::from_secs(1000);
 
 /// A request that reads or writes keys, remembered until its response is ready.
 pub(super) struct KeyRequest {
@@ -61,27 +61,27 @@ impl KeyRequest {
         let is_dry_run =
             parameters.any(|pair| matches!(pair, "dry_run" | "dry_run=" | "dry_run=true"));
 
-        !is_safe(&self.method)
+        !is_safe_method(&self.method)
             && !is_dry_run
             && response.status().is_success()
             && response.extensions().get::<ReadOnlyBatch>().is_none()
     }
 }
 
-pub(super) struct DevClients {
+pub(super) struct DevClientHooks {
     panel: Arc<dyn DevPanel>,
-    origins: Vec<String>,
+    allowed_origins: Vec<String>,
     recent_warnings: Mutex<BTreeMap<String, Instant>>,
     /// The rate limiter's clock, which each logged request advances by [`LOG_INTERVAL`].
     rate_limit_clock: Mutex<Instant>,
 }
 
-impl DevClients {
+impl DevClientHooks {
     /// Returns `None` unless `a3 dev` started this node.
     pub(super) fn from_options(options: &Options) -> Option<Arc<Self>> {
         Some(Arc::new(Self {
             panel: options.dev.clone()?,
-            origins: options.cors_origins.clone(),
+            allowed_origins: options.cors_origins.clone(),
             recent_warnings: Mutex::default(),
             rate_limit_clock: Mutex::new(Instant::now()),
         }))
@@ -91,7 +91,7 @@ impl DevClients {
         let header = |name| request.headers().get(name).and_then(|value| value.to_str().ok());
         if let Some(origin) = header(ORIGIN)
             && is_from_other_site(request)
-            && !self.origins.iter().any(|listed| listed == origin)
+            && !self.allowed_origins.iter().any(|listed| listed == origin)
         {
             self.warn_about_origin(origin);
         }
@@ -112,11 +112,11 @@ impl DevClients {
         if request.is_applied_write(response) && self.panel.take_pending_drop().await {
             tracing::info!("a3 dev drop: a write was applied, but its response was dropped");
             response.extensions_mut().insert(LostResponse);
-            self.record_drop(&request.uri, response);
+            self.record_dropped_response(&request.uri, response);
         }
     }
 
-    fn record_drop(&self, uri: &Uri, response: &Response) -> Option<()> {
+    fn record_dropped_response(&self, uri: &Uri, response: &Response) -> Option<()> {
         let key = key_from_path(uri.path()).ok()?;
         let etag = response.headers().get(ETAG)?.to_str().ok()?;
         self.panel.recorder()?.record_dropped_response(&key, etag.trim_matches('"').parse().ok()?);
@@ -126,7 +126,7 @@ impl DevClients {
     fn may_log(&self) -> bool {
         let mut logged_until = self.rate_limit_clock.lock();
         let now = Instant::now();
-        let may_log = *logged_until < now + LOG_BURST;
+        let may_log = *logged_until < now + LOG_BURST_ALLOWANCE;
         if may_log {
             *logged_until = now.max(*logged_until) + LOG_INTERVAL;
         }
@@ -153,7 +153,7 @@ impl DevClients {
             "If the page is a local file, serve it over HTTP and add its origin to CORS_ORIGINS"
                 .to_owned()
         } else {
-            let all = [&self.origins[..], &[origin.to_owned()]].concat().join(",");
+            let all = [&self.allowed_origins[..], &[origin.to_owned()]].concat().join(",");
             format!("If the page is yours, restart with: CORS_ORIGINS={all} a3 dev")
         };
         tracing::warn!(

@@ -58,7 +58,7 @@ use a3_ports::Entropy;
 use a3_ports::metrics::Metric;
 
 use crate::security::TokenSigner;
-use dev_clients::DevClients;
+use dev_clients::DevClientHooks;
 use request::body::BodyBudget;
 use request::deadline::{A3_DEADLINE, A3_TIME};
 use request::shares::SharedLimit;
@@ -88,7 +88,7 @@ struct ApiState {
     response_budget: ResponseBudget,
     request_timeout: Duration,
     render_metrics: RenderMetrics,
-    stream_limit: Arc<SharedLimit>,
+    event_stream_limit: Arc<SharedLimit>,
     /// Limits the number of streamed listings and exports.
     listing_limit: Arc<SharedLimit>,
     watch_limit: Arc<SharedLimit>,
@@ -117,7 +117,7 @@ pub struct Service {
     /// headers.
     has_cors: bool,
     router: Router,
-    dev_clients: Option<Arc<DevClients>>,
+    dev_clients: Option<Arc<DevClientHooks>>,
 }
 
 impl Handler for Service {
@@ -173,7 +173,7 @@ impl Service {
         }
 
         let method = request.method().clone();
-        let extra_methods = unrouted_methods(path);
+        let extra_methods = extra_allowed_methods(path);
         let Ok(mut response) = self.router.clone().oneshot(request).await;
 
         if let Some(allow) = response.headers_mut().get_mut(ALLOW)
@@ -192,7 +192,7 @@ impl Service {
 
 /// Returns the nonstandard methods that `path` supports, formatted as a suffix for the `Allow`
 /// header. The router does not know about these methods.
-fn unrouted_methods(path: &str) -> &'static [u8] {
+fn extra_allowed_methods(path: &str) -> &'static [u8] {
     match path {
         _ if path.starts_with("/kv/") => b",PROPFIND",
         _ if path.starts_with("/tfstate/") => b",LOCK,UNLOCK",
@@ -231,7 +231,7 @@ pub fn service(
         response_budget: ResponseBudget::new(&options.memory),
         request_timeout: options.request_timeout,
         render_metrics,
-        stream_limit: SharedLimit::new(cluster::events::STREAMS_MAX),
+        event_stream_limit: SharedLimit::new(cluster::events::STREAMS_MAX),
         listing_limit: SharedLimit::new(kv::list_stream::STREAMS_MAX),
         watch_limit: SharedLimit::new(kv::watch::WATCHES_MAX),
         long_poll_limit: SharedLimit::new(kv::LONG_POLLS_MAX.min(options.memory.requests / 2)),
@@ -256,7 +256,7 @@ pub fn service(
         api,
         has_cors,
         router: router.layer(layer),
-        dev_clients: DevClients::from_options(options),
+        dev_clients: DevClientHooks::from_options(options),
     }
 }
 

@@ -16,14 +16,15 @@ use super::problem::{Code, Problem};
 /// The content security policy for Swagger UI. Unlike the console's, it allows inline styles and
 /// embedded icons. It also omits Trusted Types, which would stop Swagger UI from rendering the API
 /// descriptions as HTML.
-const CONTENT_POLICY: &str = "default-src 'none'; script-src 'self'; \
+const CONTENT_SECURITY_POLICY_VALUE: &str = "default-src 'none'; script-src 'self'; \
     style-src 'self' 'unsafe-inline'; img-src 'self' data: blob:; connect-src 'self'; \
     base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
 pub(super) fn routes() -> Router<Arc<ApiState>> {
     // The redirect is relative so that it also works behind a proxy with a path prefix.
     let redirect = async || Redirect::to("swagger-ui/");
-    let add_policy = async |page: Response| ([(CONTENT_SECURITY_POLICY, CONTENT_POLICY)], page);
+    let add_policy =
+        async |page: Response| ([(CONTENT_SECURITY_POLICY, CONTENT_SECURITY_POLICY_VALUE)], page);
 
     Router::new()
         .route("/docs", get(redirect))

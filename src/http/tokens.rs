@@ -6,7 +6,7 @@ use a3_node::access::{AccessError, Acknowledgements};
 use a3_node::kv::request::Outcome;
 use a3_protocol::access::{AccessEntries, ListedToken};
 use a3_types::limits::ACCESS_PREFIXES_MAX;
-use a3_types::{AccessId, AccessToken, ClusterId, Grants, Ttl};
+use a3_types::{AccessToken, AccessTokenId, ClusterId, Grants, Ttl};
 use axum::extract::{Path, Request, State};
 use axum::http::StatusCode;
 use axum::{Extension, Json};
@@ -54,8 +54,10 @@ async fn create(
     let access = api.node.access();
     let token = access.new_token(name, grants, ttl);
     token.check().map_err(|reason| Problem::new(Code::BadBody, reason))?;
-    let token =
-        access.add(token, &creator.0).await.map_err(|error| problem_for(&creator, error))?;
+    let token = access
+        .add(token, &creator.0)
+        .await
+        .map_err(|error| access_error_problem(&creator, error))?;
 
     let body = NewTokenBody { id: token.id.0.clone(), token: signer.sign(&token) };
     Ok((StatusCode::CREATED, Extension(TokenChange::Created(token.into())), Json(body)))
@@ -81,7 +83,7 @@ async fn list(State(api): Api, _: NoParameters) -> Json<TokensBody> {
     let tokens = api.node.access().sync_and_list().await.0.into_iter();
     // Hide bogus entries from version 0.2.0, which accepted any text as the ID to revoke.
     let tokens =
-        tokens.filter(|(id, entry)| entry.token.is_some() || AccessId::parse(&id.0).is_some());
+        tokens.filter(|(id, entry)| entry.token.is_some() || AccessTokenId::parse(&id.0).is_some());
     Json(TokensBody { tokens: tokens.map(|(id, token)| token_body(id, token)).collect() })
 }
 
@@ -119,7 +121,7 @@ async fn restore(
     let entries = AccessEntries(fields.finish(entries)?);
 
     let result = api.node.access().restore(entries, &creator.0).await;
-    let tokens = result.map_err(|error| problem_for(&creator, error))?.0.into_iter();
+    let tokens = result.map_err(|error| access_error_problem(&creator, error))?.0.into_iter();
     Ok(Json(TokensBody { tokens: tokens.map(|(id, token)| token_body(id, token)).collect() }))
 }
 
@@ -145,7 +147,7 @@ async fn revoke(
     _: NoParameters,
 ) -> Result<(Extension<TokenChange>, Json<RevocationBody>), Problem> {
     let token = api.token_signer.as_ref().ok_or_else(no_ca_problem)?.verify(&text);
-    let id = token.as_ref().map(|token| token.id.clone()).or_else(|| AccessId::parse(&text));
+    let id = token.as_ref().map(|token| token.id.clone()).or_else(|| AccessTokenId::parse(&text));
     let Some(id) = id else {
         // Do not echo the input, because it may be part of a secret.
         let detail = "expected a token ID or a complete token issued by this cluster; use \
@@ -174,7 +176,7 @@ fn no_ca_problem() -> Problem {
     Problem::from_code(Code::NoClusterCa)
 }
 
-fn problem_for(creator: &TokenHolder, error: AccessError) -> Problem {
+fn access_error_problem(creator: &TokenHolder, error: AccessError) -> Problem {
     match error {
         AccessError::Creator(reason) => creator.rejection_problem(reason),
         error => to_problem(&error),
@@ -201,7 +203,10 @@ fn to_problem(error: &AccessError) -> Problem {
     }
 }
 
-fn token_body(AccessId(id): AccessId, ListedToken { token, revoked }: ListedToken) -> TokenBody {
+fn token_body(
+    AccessTokenId(id): AccessTokenId,
+    ListedToken { token, revoked }: ListedToken,
+) -> TokenBody {
     let Some(AccessToken { name, created, expires, creator, grants, .. }) = token else {
         return TokenBody { id, revoked, ..TokenBody::default() };
     };
@@ -210,21 +215,24 @@ fn token_body(AccessId(id): AccessId, ListedToken { token, revoked }: ListedToke
     let to_ms = |seconds: u64| seconds.saturating_mul(1000);
     let created_ms = Some(to_ms(created));
     let expires_ms = expires.map(to_ms);
-    let created_by = creator.map(|AccessId(id)| id);
+    let created_by = creator.map(|AccessTokenId(id)| id);
     TokenBody { id, name, read, write, metrics, admin, created_ms, created_by, expires_ms, revoked }
 }
 
 /// Converts a token's JSON back to a list entry, reversing [`token_body`], and assigns it to
 /// `cluster`. Returns `None` if the token is invalid.
-fn listed_token(body: TokenBody, cluster: Option<ClusterId>) -> Option<(AccessId, ListedToken)> {
+fn listed_token(
+    body: TokenBody,
+    cluster: Option<ClusterId>,
+) -> Option<(AccessTokenId, ListedToken)> {
     let TokenBody { read, write, metrics, admin, revoked, .. } = body;
     let token = AccessToken {
-        id: AccessId::parse(&body.id)?,
+        id: AccessTokenId::parse(&body.id)?,
         name: body.name,
         created: body.created_ms? / 1000,
         expires: body.expires_ms.map(|ms| ms / 1000),
         cluster,
-        creator: body.created_by.as_deref().and_then(AccessId::parse),
+        creator: body.created_by.as_deref().and_then(AccessTokenId::parse),
         // A revoked token has no permissions left, but `check` requires at least one. Grant
         // `metrics` as a placeholder, which is removed when the token is added to the list.
         grants: Grants { admin, metrics: metrics || revoked, read, write },

@@ -83,7 +83,7 @@ pub(super) fn accept_connections(
     let greeting_timeout = options.greeting_timeout;
     let tls = options.tls.clone();
     let warnings = Arc::<ThrottledWarnings>::default();
-    let handshakes = Arc::<Handshakes>::default();
+    let handshakes = Arc::<PendingHandshakes>::default();
 
     let sockets = accept_sockets(listener, max, Arc::clone(&warnings));
     let connections = sockets.map(move |socket| {
@@ -111,7 +111,7 @@ struct IncomingSocket {
 async fn establish_connection(
     socket: IncomingSocket,
     tls: Option<Arc<MemberTls>>,
-    handshake: Option<CountedHandshake>,
+    handshake: Option<HandshakeGuard>,
     greeting_timeout: Duration,
     warnings: Arc<ThrottledWarnings>,
 ) -> Option<AcceptedConnection> {
@@ -190,7 +190,7 @@ async fn negotiate_tls(
         let (stream, instance) = tls.accept(stream).await?;
         return Ok((Either::Right(stream), CertifiedInstance(Some(instance))));
     }
-    if tls.allows_plain() {
+    if tls.allows_plaintext() {
         return Ok((Either::Left(stream), CertifiedInstance(None)));
     }
 
@@ -209,25 +209,25 @@ async fn reject_plaintext(mut stream: TcpStream) {
 
 /// The number of unfinished handshakes, by the address of the caller.
 #[derive(Debug, Default)]
-struct Handshakes(Mutex<BTreeMap<IpAddr, usize>>);
+struct PendingHandshakes(Mutex<BTreeMap<IpAddr, usize>>);
 
 /// A guard that counts one unfinished handshake toward the limit for the caller's IP address.
-struct CountedHandshake {
-    handshakes: Arc<Handshakes>,
+struct HandshakeGuard {
+    handshakes: Arc<PendingHandshakes>,
     address: IpAddr,
     /// How many handshakes from this address were in progress when this one began, including
     /// itself.
     count_at_start: usize,
 }
 
-impl Handshakes {
-    fn begin(self: &Arc<Self>, address: IpAddr) -> CountedHandshake {
+impl PendingHandshakes {
+    fn begin(self: &Arc<Self>, address: IpAddr) -> HandshakeGuard {
         let number = *self.0.lock().entry(address).and_modify(|count| *count += 1).or_insert(1);
-        CountedHandshake { handshakes: Arc::clone(self), address, count_at_start: number }
+        HandshakeGuard { handshakes: Arc::clone(self), address, count_at_start: number }
     }
 }
 
-impl Drop for CountedHandshake {
+impl Drop for HandshakeGuard {
     fn drop(&mut self) {
         let mut handshakes = self.handshakes.0.lock();
         match handshakes.get_mut(&self.address) {

@@ -15,18 +15,18 @@ use a3_ports::{PeerError, PeerReply, PeerRequest};
 use a3_types::{Edit, InstanceId};
 use tokio::time::{Instant, timeout_at};
 
-use super::channels::{Channels, PooledChannel};
+use super::channels::{ChannelPool, PooledChannel};
 use super::context::MeshContext;
 use super::wire::{self, CallMessage, proto, status};
 use super::{endpoint, message_size};
 
 pub(super) struct UnaryCalls {
     context: Arc<MeshContext>,
-    control_channels: Channels,
-    proposal_channels: Channels,
-    repair_channels: Channels,
-    listing_channels: Channels,
-    watch_channels: Channels,
+    control_channels: ChannelPool,
+    proposal_channels: ChannelPool,
+    repair_channels: ChannelPool,
+    listing_channels: ChannelPool,
+    watch_channels: ChannelPool,
 }
 
 impl UnaryCalls {
@@ -37,7 +37,7 @@ impl UnaryCalls {
             repair_channels,
             listing_channels,
             watch_channels,
-        ] = <[Channels; 5]>::default();
+        ] = <[ChannelPool; 5]>::default();
         Self {
             context,
             control_channels,
@@ -150,7 +150,7 @@ impl UnaryCalls {
     }
 
     /// Returns the connection pool for a request, and the number of bytes to reserve for it.
-    fn channels_for(&self, request: &PeerRequest) -> (&Channels, usize) {
+    fn channels_for(&self, request: &PeerRequest) -> (&ChannelPool, usize) {
         match request {
             PeerRequest::Propose { proposal, trace, .. } => {
                 (&self.proposal_channels, message_size::proposal_size(proposal, trace.as_deref()))

@@ -21,7 +21,7 @@ use super::progress::ReceivedByteCounter;
 /// Holds up to [`channels_max`](super::Options::channels_max) connections, and evicts the least
 /// recently used one when it is full.
 #[derive(Default)]
-pub(super) struct Channels(Mutex<OpenChannels>);
+pub(super) struct ChannelPool(Mutex<OpenChannels>);
 
 #[derive(Default)]
 struct OpenChannels {
@@ -49,11 +49,11 @@ pub(super) struct PooledChannel {
 
 struct ChannelLimits {
     call_permits: Semaphore,
-    bytes: Semaphore,
+    byte_permits: Semaphore,
     bytes_max: usize,
 }
 
-impl Channels {
+impl ChannelPool {
     /// Returns the connection to an address, without performing any I/O. An evicted connection
     /// stays open until its last call finishes.
     ///
@@ -96,7 +96,7 @@ impl PooledChannel {
         let bytes_max = options.bytes_in_flight_max.min(Semaphore::MAX_PERMITS);
         let limits = ChannelLimits {
             call_permits: Semaphore::new(STREAMS_MAX as usize),
-            bytes: Semaphore::new(bytes_max),
+            byte_permits: Semaphore::new(bytes_max),
             bytes_max,
         };
         Ok(Self { channel, received_bytes, limits: Arc::new(limits) })
@@ -111,7 +111,7 @@ impl PooledChannel {
         let limits = &*self.limits;
         // The count fits in a `u32`, because no message is longer than 4 GiB.
         let bytes = u32::try_from(bytes.min(limits.bytes_max)).unwrap_or(u32::MAX);
-        match (limits.call_permits.try_acquire(), limits.bytes.try_acquire_many(bytes)) {
+        match (limits.call_permits.try_acquire(), limits.byte_permits.try_acquire_many(bytes)) {
             (Ok(call), Ok(bytes)) => Ok([call, bytes]),
             _ => Err(PeerError::Overloaded),
         }

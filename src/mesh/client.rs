@@ -114,7 +114,7 @@ impl Peers for MeshPeers {
             }
             Destination::Member(node) => {
                 let peer = self.peer(node);
-                if let Some(bytes) = forwards::size_on_stream(&request)
+                if let Some(bytes) = forwards::size_if_streamable(&request)
                     && let Some(peer) = peer.as_ref().filter(|peer| peer.accepts_proposals())
                 {
                     let peer = Arc::clone(peer);

@@ -96,7 +96,7 @@ pub(super) fn connector(
                 None => Either::Left(stream),
                 Some(tls) => match timeout(greeting_timeout, tls.connect(stream, expected)).await {
                     Ok(Ok(stream)) => Either::Right(stream),
-                    Ok(Err(HandshakeError::NoTls)) if tls.allows_plain() => {
+                    Ok(Err(HandshakeError::NoTls)) if tls.allows_plaintext() => {
                         Either::Left(connect(uri, connect_timeout).await?)
                     }
                     Ok(Err(error)) => return Err(error.into()),
@@ -144,7 +144,7 @@ mod tests {
     use a3_types::limits::REGISTER_RESULTS_MAX;
     use a3_types::{
         Accepted, Ballot, Content, Floor, Hlc, IdempotencyHistory, IdempotencyId,
-        IdempotencyRecord, IdempotentResult, OpId, Promise, Record, Version, Writer,
+        IdempotencyRecord, IdempotentResult, OpId, Promise, Record, Version, WriterId,
     };
     use bytes::Bytes;
     use prost::Message;
@@ -171,7 +171,7 @@ mod tests {
     #[test]
     fn largest_promise_fits_message_limit() {
         let content = Content::value(Bytes::from(vec![0; VALUE_BYTES_CEILING]));
-        let version = |hlc| Version { hlc: Hlc(hlc), writer: Writer(u32::MAX), rmw: u32::MAX };
+        let version = |hlc| Version { hlc: Hlc(hlc), writer: WriterId(u32::MAX), rmw: u32::MAX };
         let record = |hlc| Record {
             version: version(hlc),
             written: Hlc(hlc),
@@ -179,7 +179,7 @@ mod tests {
             checksum: 1,
         };
 
-        let ballot = Ballot { hlc: Hlc(u64::MAX), writer: Writer(u32::MAX) };
+        let ballot = Ballot { hlc: Hlc(u64::MAX), writer: WriterId(u32::MAX) };
         let remembered = IdempotencyRecord {
             request: IdempotencyId { key: 1, request: 2 },
             answer: IdempotentResult::Replaced,

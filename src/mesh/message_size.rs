@@ -7,7 +7,7 @@
 
 use a3_ports::{PeerRequest, ReplicaCall, ReplicaReply, ReplicaRequest, ReplicaResult};
 use a3_types::limits::{
-    CHANGES_BYTES_MAX, CHANGES_PAGE_MAX, DIFFERING_KEYS_BYTES_MAX, DIFFERING_KEYS_MAX,
+    CHANGES_PAGE_BYTES_MAX, CHANGES_PER_PAGE_MAX, DIFFERING_KEYS_BYTES_MAX, DIFFERING_KEYS_MAX,
     KEY_BYTES_MAX, MESH_MESSAGE_BYTES_MAX, SCAN_BYTES_MAX,
 };
 use a3_types::{
@@ -43,7 +43,7 @@ const LEAF_BYTES: usize = 3;
 const TOKEN_BYTES: usize = 8;
 /// Maximum size of a reply that lists the keys on which two replicas differ. Each key needs up to 4
 /// extra bytes for its protobuf tag and length.
-const NAMES_BYTES: usize = DIFFERING_KEYS_BYTES_MAX + 4 * DIFFERING_KEYS_MAX;
+const DIFFERING_KEYS_REPLY_BYTES_MAX: usize = DIFFERING_KEYS_BYTES_MAX + 4 * DIFFERING_KEYS_MAX;
 /// Maximum combined size of a scan request and its reply.
 pub(super) const SCAN_CALL_BYTES_MAX: usize = CALL_OVERHEAD_BYTES + SCAN_BYTES_MAX;
 /// Size of one change in a reply to a watch, including its version and timestamp but not its key.
@@ -133,7 +133,11 @@ pub(super) fn repair_size(request: &PeerRequest) -> usize {
     let extra = match request {
         PeerRequest::GetChunkHash { spans, .. } => spans.len() * SPAN_BYTES,
         PeerRequest::FetchRange(comparison) => {
-            let reply = if comparison.names_only { NAMES_BYTES } else { MESH_MESSAGE_BYTES_MAX };
+            let reply = if comparison.names_only {
+                DIFFERING_KEYS_REPLY_BYTES_MAX
+            } else {
+                MESH_MESSAGE_BYTES_MAX
+            };
             comparison.leaves.len() * LEAF_BYTES
                 + comparison.held.len() * (LeafEntry::BYTES + TOKEN_BYTES)
                 + reply
@@ -143,7 +147,7 @@ pub(super) fn repair_size(request: &PeerRequest) -> usize {
         | PeerRequest::FetchResults { .. }
         | PeerRequest::Purge { .. } => MESH_MESSAGE_BYTES_MAX,
         PeerRequest::Converge { look: CompareDepth::Chunks, .. } => 0,
-        PeerRequest::Converge { .. } => NAMES_BYTES,
+        PeerRequest::Converge { .. } => DIFFERING_KEYS_REPLY_BYTES_MAX,
         _ => return 0,
     };
     CALL_OVERHEAD_BYTES + extra
@@ -154,7 +158,7 @@ pub(super) fn repair_size(request: &PeerRequest) -> usize {
 pub(super) fn changes_size(request: &ChangesRequest) -> usize {
     let changes = match request.watched {
         WatchFilter::One(_) => 0,
-        WatchFilter::Prefix(_) => CHANGES_BYTES_MAX + CHANGES_PAGE_MAX * CHANGE_BYTES,
+        WatchFilter::Prefix(_) => CHANGES_PAGE_BYTES_MAX + CHANGES_PER_PAGE_MAX * CHANGE_BYTES,
     };
     CALL_OVERHEAD_BYTES + changes
 }
@@ -174,8 +178,8 @@ mod tests {
     use a3_ports::PeerReply;
     use a3_types::limits::SMALL_VALUE_BYTES_MAX;
     use a3_types::{
-        Agreement, ChunkHashes, ChunkState, Digest, Epoch, Floor, Key, Leaf, LeafDifference,
-        LeafSet, NodeNum, PairConvergence, Slot, SlotSet, Token,
+        ChunkHashes, ChunkState, Digest, Epoch, Floor, Key, Leaf, LeafDifference, LeafSet, NodeNum,
+        PairConvergence, Slot, SlotSet, SyncStatus, Token,
     };
     use proptest::prelude::*;
     use prost::Message;
@@ -281,7 +285,7 @@ mod tests {
         let max = u64::MAX;
         let chunk = ChunkState {
             chunk: 15,
-            agreement: Agreement::Unknown,
+            agreement: SyncStatus::Unknown,
             since_ms: max,
             equal_up_to_ms: max,
         };

@@ -32,8 +32,8 @@ pub(super) struct Metrics {
     messages_received: Counter,
     bytes_sent: Counter,
     bytes_received: Counter,
-    repair_sent: Counter,
-    repair_received: Counter,
+    repair_bytes_sent: Counter,
+    repair_bytes_received: Counter,
     batch_size: Histogram,
     /// Time from queueing a request to its reply.
     pub(super) duration_seconds: Histogram,
@@ -84,8 +84,8 @@ impl Default for Metrics {
             messages_received,
             bytes_sent,
             bytes_received,
-            repair_sent,
-            repair_received,
+            repair_bytes_sent: repair_sent,
+            repair_bytes_received: repair_received,
             batch_size: metrics::histogram(MESH_BATCH, &[]),
             duration_seconds: metrics::histogram(PEER_SECONDS, &[]),
             errors: FAILURE_REASONS
@@ -107,11 +107,11 @@ impl Metrics {
 
     /// Counts an outgoing message as anti-entropy traffic.
     pub(super) fn record_repair_sent(&self, message: &impl Message) {
-        self.repair_sent.increment(framed_bytes(message));
+        self.repair_bytes_sent.increment(framed_bytes(message));
     }
 
     pub(super) fn record_repair_received(&self, message: &impl Message) {
-        self.repair_received.increment(framed_bytes(message));
+        self.repair_bytes_received.increment(framed_bytes(message));
     }
 
     pub(super) fn record_batch(&self, requests: usize) {

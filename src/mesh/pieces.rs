@@ -102,14 +102,14 @@ pub(super) fn split_into_pieces<M: SplittableMessage>(
 /// Requests and replies use separate budgets, because otherwise two nodes could deadlock.
 #[derive(Debug)]
 pub(super) struct Reassembler {
-    bytes: Semaphore,
+    byte_permits: Semaphore,
     bytes_max: u32,
 }
 
 impl Reassembler {
     pub(super) fn new(bytes_max: usize) -> Arc<Self> {
         let bytes_max = u32::try_from(bytes_max).unwrap_or(u32::MAX);
-        Arc::new(Self { bytes: Semaphore::new(bytes_max as usize), bytes_max })
+        Arc::new(Self { byte_permits: Semaphore::new(bytes_max as usize), bytes_max })
     }
 
     /// Turns a stream that may contain pieces into a stream of complete messages.
@@ -159,7 +159,8 @@ impl Reassembler {
                 }
                 if permit.is_none() {
                     // The semaphore is never closed.
-                    permit = self.bytes.acquire_many(value_bytes.min(self.bytes_max)).await.ok();
+                    permit =
+                        self.byte_permits.acquire_many(value_bytes.min(self.bytes_max)).await.ok();
                 }
                 values.push((record, Vec::with_capacity(missing_bytes)));
             }

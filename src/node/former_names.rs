@@ -17,10 +17,11 @@ use a3_protocol::listing::{KeyPage, ListRequest};
 use a3_protocol::peers::health_view::ClusterHealthView;
 use a3_protocol::peers::median_clock::MedianTime;
 use a3_protocol::topology::change::TopologyRequest;
+use a3_protocol::topology::spread::SlotDistribution;
 use a3_protocol::watch::Cursor;
 use a3_types::{
     AccessToken, Ballot, ChangesRequest, Epoch, Hlc, InstanceId, Key, NodeNum, Proposal,
-    ScanRequest, Topology,
+    ScanRequest, SlotSet, Topology,
 };
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -33,12 +34,13 @@ use crate::clock::{NodeClock, WallClock};
 use crate::kv::batch::BatchError;
 use crate::kv::conditional::ConditionalWrites;
 use crate::kv::coordinator::{Coordinator, SkipReason};
-use crate::kv::import::LineRefusal;
+use crate::kv::import::{ImportLine, LineRefusal, Options};
 use crate::kv::request::{Failure, FailureKind, Get, ReadPurpose, ReadResult};
 use crate::listing::{Lister, ListingFailure};
 use crate::parts::NodeParts;
 use crate::peers::gossip::Gossip;
 use crate::repair::operations::OperationView;
+use crate::report::RingView;
 use crate::report::repair::RepairRefused;
 use crate::report::self_report::SelfReport;
 use crate::report::stop::StopView;
@@ -154,6 +156,8 @@ impl Gossip {
 impl LineRefusal {
     pub const EndTooFar: Self = Self::ExpiryTooFar;
     pub const Differs: Self = Self::ValueConflict;
+
+    pub const CountNeedsAdmin: Self = Self::VersionCounterNeedsAdmin;
 }
 
 #[doc(hidden)]
@@ -212,7 +216,7 @@ impl Node {
     }
 
     pub async fn start_again(&self) {
-        self.restart_required().await
+        self.wait_until_restart_required().await
     }
 
     pub async fn replaced(&self) -> BootstrapError {
@@ -241,6 +245,18 @@ impl Node {
 
     pub async fn recovery(&self) -> Option<RecoveryView> {
         self.preview_recovery().await
+    }
+
+    pub fn needs_admin(&self, line: &ImportLine, options: Options) -> Option<LineRefusal> {
+        self.refusal_unless_admin(line, options)
+    }
+
+    pub async fn complete_page(
+        &self,
+        page: &mut KeyPage,
+        deadline: Instant,
+    ) -> Result<(), Failure> {
+        self.fetch_omitted_value(page, deadline).await
     }
 }
 
@@ -290,6 +306,18 @@ impl NodeClock {
     pub fn is_wrong(&self) -> bool {
         self.is_wall_clock_wrong()
     }
+
+    pub fn ahead_of_ms(&self, node: NodeNum) -> Option<i64> {
+        self.offset_from_node_ms(node)
+    }
+
+    pub fn skewed_by_ms(&self) -> Option<i64> {
+        self.excessive_wall_skew_ms()
+    }
+
+    pub fn hybrid_ahead_ms(&self) -> Option<u64> {
+        self.excessive_hlc_lead_ms()
+    }
 }
 
 #[doc(hidden)]
@@ -315,6 +343,10 @@ impl NodeParts {
     pub fn jittered(&self, interval: Duration) -> Duration {
         self.with_jitter(interval)
     }
+
+    pub fn missed_slots(&self, topology: &Topology) -> SlotSet {
+        self.slots_with_missed_purge(topology)
+    }
 }
 
 #[doc(hidden)]
@@ -338,6 +370,18 @@ impl PeerHealthTable {
     pub fn is_frozen(&self) -> bool {
         self.is_own_disk_frozen()
     }
+
+    pub fn timeout_with_spare(&self, node: NodeNum) -> Duration {
+        self.hedged_read_timeout(node)
+    }
+
+    pub fn is_in_doubt(&self, node: NodeNum) -> bool {
+        self.needs_more_probes(node)
+    }
+
+    pub fn down_for(&self, node: NodeNum) -> Option<Duration> {
+        self.downtime(node)
+    }
 }
 
 #[doc(hidden)]
@@ -360,13 +404,20 @@ impl RepairRefused {
 }
 
 #[doc(hidden)]
+impl RingView {
+    pub fn spread(&self) -> SlotDistribution {
+        self.slot_distribution()
+    }
+}
+
+#[doc(hidden)]
 impl Routing {
     pub fn introduce(&self, peers: &dyn Peers, member: (NodeNum, InstanceId), mesh_address: &str) {
         self.set_member_address(peers, member, mesh_address)
     }
 
     pub fn epoch_without(&self, node: NodeNum, instance: InstanceId) -> Option<Epoch> {
-        self.epoch_if_unlisted(node, instance)
+        self.epoch_if_not_member(node, instance)
     }
 
     pub async fn adopt_after(

@@ -274,10 +274,10 @@ impl Node {
         let mut epoch = self.parts.routing.follow_epoch();
         loop {
             if let Some(topology) = self.parts.routing.topology() {
-                if let Err(stop) = self.bootstrap.check_listed(&topology) {
+                if let Err(stop) = self.bootstrap.check_still_member(&topology) {
                     return stop.into();
                 }
-                let is_transient = topology.transient_member() == Some(self.parts.me);
+                let is_transient = topology.joining_or_leaving_member() == Some(self.parts.me);
                 self.was_joining_or_leaving.store(is_transient, Ordering::Relaxed);
             }
             epoch.changed().await;
@@ -291,7 +291,7 @@ impl Node {
     }
 
     /// Resolves when the node must restart because its disk was reset to an older state.
-    pub async fn restart_required(&self) {
+    pub async fn wait_until_restart_required(&self) {
         self.rollback.wait_for_restart().await;
     }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use a3_types::Features;
+use a3_types::FeatureLevel;
 use a3_types::memory::MemoryPlan;
 
 #[derive(Clone, Debug)]
@@ -40,9 +40,9 @@ pub struct Options {
     /// How long the node keeps serving after reporting itself not ready, before it stops or leaves.
     pub drain_time: Duration,
     /// The feature level that this node's binary supports.
-    pub features: Features,
+    pub features: FeatureLevel,
     /// If set, this node prevents the cluster from upgrading beyond this feature level.
-    pub features_max: Option<Features>,
+    pub features_max: Option<FeatureLevel>,
     /// A hash of this node's prefix rules. Members exchange it to detect mismatched configurations.
     pub prefix_rules: u64,
     pub memory: MemoryPlan,
@@ -66,7 +66,7 @@ impl Options {
             anti_entropy_interval: Duration::from_secs(30),
             needs_tokens: false,
             gc_grace: Duration::from_secs(86_400),
-            features: Features::SUPPORTED,
+            features: FeatureLevel::SUPPORTED,
             results_kept: Duration::from_secs(600),
             drain_time: Duration::ZERO,
             features_max: None,
@@ -76,7 +76,7 @@ impl Options {
     }
 
     /// Returns the highest feature level that this node allows the cluster to use.
-    pub(crate) fn features_offered(&self) -> Features {
+    pub(crate) fn features_offered(&self) -> FeatureLevel {
         self.features.at_most(self.features_max)
     }
 }

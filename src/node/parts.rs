@@ -82,7 +82,7 @@ impl NodeParts {
 
     /// Returns the slots in which this replica has missed a purge. These slots may still contain
     /// deleted values, so they must not be served.
-    pub fn missed_slots(&self, topology: &Topology) -> SlotSet {
+    pub fn slots_with_missed_purge(&self, topology: &Topology) -> SlotSet {
         self.missed.slots(topology, &*self.store)
     }
 

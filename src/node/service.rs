@@ -122,7 +122,7 @@ impl Node {
     ///
     /// # Errors
     /// Fails if the value could not be read.
-    pub async fn complete_page(
+    pub async fn fetch_omitted_value(
         &self,
         page: &mut KeyPage,
         deadline: Instant,
@@ -253,7 +253,7 @@ impl Node {
     /// restart from a long outage.
     fn with_replica_downtime(&self, failure: Failure) -> Failure {
         let outages =
-            failure.failed.iter().filter_map(|(node, _)| self.parts.health.down_for(*node));
+            failure.failed.iter().filter_map(|(node, _)| self.parts.health.downtime(*node));
         Failure { down_for: outages.max(), ..failure }
     }
 

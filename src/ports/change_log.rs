@@ -10,7 +10,7 @@
 
 use std::collections::VecDeque;
 
-use a3_types::limits::{CHANGES_BYTES_MAX, CHANGES_PAGE_MAX};
+use a3_types::limits::{CHANGES_PAGE_BYTES_MAX, CHANGES_PER_PAGE_MAX};
 use a3_types::{ChangesPage, KeyChange, LogPosition, WatchFilter};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -132,7 +132,7 @@ impl ChangeLog {
         let mut seq = from.seq;
         for change in unread.take(SCANNED_CHANGES_MAX) {
             if is_wanted(change) {
-                if changes.len() == CHANGES_PAGE_MAX || bytes >= CHANGES_BYTES_MAX {
+                if changes.len() == CHANGES_PER_PAGE_MAX || bytes >= CHANGES_PAGE_BYTES_MAX {
                     break;
                 }
                 bytes += change.key.as_bytes().len();
@@ -237,7 +237,7 @@ mod tests {
         loop {
             let page = log.unfiltered_page(at);
             assert!(page.reaches);
-            assert!(page.changes.len() <= CHANGES_PAGE_MAX);
+            assert!(page.changes.len() <= CHANGES_PER_PAGE_MAX);
             assert!(page.at > at);
             assert_eq!(page.changes[0].key.to_string(), format!("k{}", at.seq));
 

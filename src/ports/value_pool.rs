@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 pub struct ValuePool {
     bytes_max: usize,
     bytes: AtomicUsize,
-    by_checksum: Mutex<BTreeMap<u64, Weak<PooledValue>>>,
+    values_by_checksum: Mutex<BTreeMap<u64, Weak<PooledValue>>>,
 }
 
 /// Reserved memory, which is released on drop.
@@ -39,7 +39,11 @@ struct SharedValue(Arc<PooledValue>);
 
 impl ValuePool {
     pub fn new(bytes_max: usize) -> Arc<Self> {
-        Arc::new(Self { bytes_max, bytes: AtomicUsize::new(0), by_checksum: Mutex::default() })
+        Arc::new(Self {
+            bytes_max,
+            bytes: AtomicUsize::new(0),
+            values_by_checksum: Mutex::default(),
+        })
     }
 
     /// Reserves memory for a value. This succeeds if it fits, or if nothing else is reserved.
@@ -84,7 +88,7 @@ impl ValuePool {
         checksum: u64,
         is_admitted: bool,
     ) -> Option<Arc<PooledValue>> {
-        let known = self.by_checksum.lock().get(&checksum).and_then(Weak::upgrade);
+        let known = self.values_by_checksum.lock().get(&checksum).and_then(Weak::upgrade);
         if let Some(known) = known.filter(|known| known.bytes == bytes) {
             return Some(known);
         }
@@ -97,7 +101,7 @@ impl ValuePool {
         };
 
         let held = Arc::new(PooledValue { bytes: bytes.clone(), checksum, reservation });
-        self.by_checksum.lock().insert(checksum, Arc::downgrade(&held));
+        self.values_by_checksum.lock().insert(checksum, Arc::downgrade(&held));
         Some(held)
     }
 }
@@ -110,7 +114,7 @@ impl AsRef<[u8]> for SharedValue {
 
 impl Drop for PooledValue {
     fn drop(&mut self) {
-        self.reservation.pool.by_checksum.lock().remove(&self.checksum);
+        self.reservation.pool.values_by_checksum.lock().remove(&self.checksum);
     }
 }
 
@@ -150,6 +154,6 @@ mod tests {
 
         drop(first);
         assert!(passes(2, large));
-        assert!(values.by_checksum.lock().is_empty());
+        assert!(values.values_by_checksum.lock().is_empty());
     }
 }

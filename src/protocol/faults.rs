@@ -133,14 +133,14 @@ impl FaultSet {
     }
 
     /// Sets how far ahead a node's clock is. An offset of zero clears the fault.
-    pub fn set_clock(&mut self, node: NodeNum, ms: i64) {
+    pub fn set_clock_offset(&mut self, node: NodeNum, ms: i64) {
         self.clock_ms.retain(|(skewed, _)| *skewed != node);
         if ms != 0 {
             self.clock_ms.insert((node, ms));
         }
     }
 
-    pub fn set_disk(&mut self, node: NodeNum, fault: Option<DiskFault>) {
+    pub fn set_disk_fault(&mut self, node: NodeNum, fault: Option<DiskFault>) {
         self.disks.retain(|(degraded, _)| *degraded != node);
         if let Some(fault) = fault {
             self.disks.insert((node, fault));
@@ -159,8 +159,8 @@ impl FaultSet {
     pub fn heal_node(&mut self, node: NodeNum) {
         self.cuts.retain(|(one, other)| node != *one && node != *other);
         self.set_delay(node, 0);
-        self.set_clock(node, 0);
-        self.set_disk(node, None);
+        self.set_clock_offset(node, 0);
+        self.set_disk_fault(node, None);
     }
 
     /// Whether messages pass between two nodes without loss or delay.
@@ -174,11 +174,11 @@ impl FaultSet {
         self.clock_ms.iter().find(|(skewed, _)| *skewed == node).map_or(0, |(_, ms)| *ms)
     }
 
-    pub fn names(&self) -> Vec<FaultName<NodeNum>> {
-        let slow = self.slow_ms.iter().map(|(node, ms)| FaultName::Slow(*node, *ms));
-        let clocks = self.clock_ms.iter().map(|(node, ms)| FaultName::Clock(*node, *ms));
-        let disks = self.disks.iter().map(|(node, fault)| FaultName::Disk(*node, *fault));
-        let cuts = FaultName::from_cuts(&self.cut_links()).into_iter();
+    pub fn descriptions(&self) -> Vec<FaultDescription<NodeNum>> {
+        let slow = self.slow_ms.iter().map(|(node, ms)| FaultDescription::Slow(*node, *ms));
+        let clocks = self.clock_ms.iter().map(|(node, ms)| FaultDescription::Clock(*node, *ms));
+        let disks = self.disks.iter().map(|(node, fault)| FaultDescription::Disk(*node, *fault));
+        let cuts = FaultDescription::from_cuts(&self.cut_links()).into_iter();
         cuts.chain(slow).chain(clocks).chain(disks).collect()
     }
 
@@ -190,7 +190,7 @@ impl FaultSet {
 
 /// A fault, displayed as the `a3 dev` command that injects it, such as `cut n1 n2,n3`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum FaultName<N> {
+pub enum FaultDescription<N> {
     Cut(N, Vec<N>),
     /// Messages from the first node are lost, but those to it arrive. Only the simulator does this.
     CutOneWay(N, Vec<N>),
@@ -201,7 +201,7 @@ pub enum FaultName<N> {
     Disk(N, DiskFault),
 }
 
-impl<N: Copy + Ord> FaultName<N> {
+impl<N: Copy + Ord> FaultDescription<N> {
     /// Summarizes directed links as cut commands, starting with the node that has the most cuts.
     pub fn from_cuts(links: &BTreeSet<(N, N)>) -> Vec<Self> {
         let (mut two_way, mut one_way): (BTreeSet<_>, BTreeSet<_>) =
@@ -229,7 +229,7 @@ fn node_with_most_links<N: Copy + Ord>(links: &BTreeSet<(N, N)>) -> Option<(N, V
     targets.into_iter().rev().max_by_key(|(_, others)| others.len())
 }
 
-impl<N: fmt::Display> fmt::Display for FaultName<N> {
+impl<N: fmt::Display> fmt::Display for FaultDescription<N> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let list = |nodes: &[N]| nodes.iter().map(N::to_string).collect::<Vec<_>>().join(",");
         let time = |ms: u64| format_duration(Duration::from_millis(ms));
@@ -249,7 +249,7 @@ impl<N: fmt::Display> fmt::Display for FaultName<N> {
 
 // Former names, kept for compatibility.
 #[doc(hidden)]
-pub use DISCONNECT_TIMEOUT as DISCONNECTED_AFTER;
+pub use {DISCONNECT_TIMEOUT as DISCONNECTED_AFTER, FaultDescription as FaultName};
 
 #[doc(hidden)]
 impl NetworkFaults<NodeNum> {
@@ -270,7 +270,7 @@ mod tests {
         Duration::from_millis(ms)
     }
 
-    fn texts(names: &[FaultName<NodeNum>]) -> Vec<String> {
+    fn texts(names: &[FaultDescription<NodeNum>]) -> Vec<String> {
         names.iter().map(ToString::to_string).collect()
     }
 
@@ -327,14 +327,17 @@ mod tests {
         faults.cut(N1, N3);
         faults.cut(N3, N2);
         faults.set_delay(N1, 200);
-        faults.set_clock(N2, -90_000);
-        assert_eq!(texts(&faults.names()), ["cut n3 n1,n2", "slow n1 200ms", "clock n2 -90s"]);
+        faults.set_clock_offset(N2, -90_000);
+        assert_eq!(
+            texts(&faults.descriptions()),
+            ["cut n3 n1,n2", "slow n1 200ms", "clock n2 -90s"]
+        );
 
         faults.heal_link(N3, N2);
         assert!(faults.is_link_healthy(N2, N3));
         assert!(!faults.is_link_healthy(N1, N2));
 
         let links = BTreeSet::from([(N1, N2), (N2, N1), (N3, N1)]);
-        assert_eq!(texts(&FaultName::from_cuts(&links)), ["cut n1 n2", "cut n3 n1 one way"]);
+        assert_eq!(texts(&FaultDescription::from_cuts(&links)), ["cut n1 n2", "cut n3 n1 one way"]);
     }
 }

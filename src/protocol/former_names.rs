@@ -9,17 +9,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use a3_types::{
-    AccessId, AccessToken, Announcement, Ballot, ClusterId, Degradation, DiskReport, HealthReport,
-    IdempotencyHistory, InstanceId, Key, KeyChange, Level, LogPosition, NodeNum, Record,
-    RecordInfo, ReplicaResult, ReplyError, ScanPage, Slot, SlotFloor, SlotSet, Topology, Version,
+    AccessToken, AccessTokenId, Announcement, Ballot, ClusterId, Degradation, DiskFault,
+    DiskReport, HealthReport, IdempotencyHistory, InstanceId, Key, KeyChange, Level, LogPosition,
+    NodeNum, Record, RecordInfo, ReplicaResult, ReplyError, ScanPage, Slot, SlotFloor, SlotSet,
+    Topology, Version,
 };
 use bytes::Bytes;
 use smallvec::SmallVec;
 
 use crate::access::{AccessEntries, AccessList, TokenRejection};
-use crate::faults::{FaultName, FaultSet};
+use crate::faults::{FaultDescription, FaultSet};
 use crate::listing::{
-    Coverage, ListingMachine, ListingState, ScanPageBuilder, ScanStep, ScanToSend,
+    Coverage, ListedKey, ListingMachine, ListingState, ScanPageBuilder, ScanStep, ScanToSend,
 };
 use crate::peers::gossip::Membership;
 use crate::peers::health::PeerHealth;
@@ -27,9 +28,9 @@ use crate::peers::health_view::ClusterHealthView;
 use crate::peers::latency::LatencyWindow;
 use crate::peers::median_clock::{Median, MedianClock, MedianTime};
 use crate::peers::round_trip::RoundTrip;
-use crate::peers::service::{Ability, ChangeCost, StopCost};
+use crate::peers::service::{ChangeCost, ServiceLevel, StopCost};
 use crate::quorum::{
-    ImportMachine, ImportState, ReachabilityOf, ReadMachine, ReadToSend, Replies, Reply,
+    ImportMachine, ImportState, ReachabilityFn, ReadMachine, ReadToSend, Replies, Reply,
     WriteMachine, WriteToSend,
 };
 use crate::register::{ProposerMachine, ProposerStep};
@@ -37,7 +38,7 @@ use crate::repair::handoff::{HandoffSchedule, HintRoute};
 use crate::repair::missed_floors::{MissedFloors, ReportedFloors};
 use crate::repair::purge::{PurgeAction, RegisterRetention};
 use crate::repair::rollback::{DiskMarkTracker, RollbackEvidence};
-use crate::replica::HintRule;
+use crate::replica::HintDecision;
 use crate::topology::bootstrap::{BootstrapConflict, BootstrapMachine, JoinMode};
 use crate::topology::change::InvalidChange;
 use crate::topology::consensus::VoteRound;
@@ -45,30 +46,7 @@ use crate::topology::recovery::MemberCondition;
 use crate::topology::ring::{Placement, Ring, SlotHealth};
 use crate::topology::slot_sources::SlotSources;
 use crate::topology::spread::SlotDistribution;
-use crate::watch::{Cursor, WatchGone, WatchMachine};
-
-#[doc(hidden)]
-impl Ability {
-    pub fn in_time(node: NodeNum, health_view: &ClusterHealthView) -> Self {
-        Self::for_node_unless_slow(node, health_view)
-    }
-
-    pub fn allowed(node: NodeNum, ring: &Ring) -> Self {
-        Self::allowed_by_topology(node, ring)
-    }
-
-    pub fn of(node: NodeNum, health_view: &ClusterHealthView) -> Self {
-        Self::for_node(node, health_view)
-    }
-
-    pub const Nothing: Self = Self::Unavailable;
-
-    pub const Reads: Self = Self::ServesReads;
-
-    pub const Writes: Self = Self::ServesWrites;
-
-    pub const Hints: Self = Self::StoresHints;
-}
+use crate::watch::{Cursor, ReportedVersions, WatchGone, WatchMachine};
 
 #[doc(hidden)]
 impl AccessEntries {
@@ -96,12 +74,12 @@ impl AccessList {
         self.check_token(token, complete_for, now_ms)
     }
 
-    pub fn only<'a>(&self, ids: impl IntoIterator<Item = &'a AccessId>) -> AccessEntries {
+    pub fn only<'a>(&self, ids: impl IntoIterator<Item = &'a AccessTokenId>) -> AccessEntries {
         self.entries_for(ids)
     }
 
     pub fn as_known(&self, entries: AccessEntries) -> AccessEntries {
-        self.with_known_tokens(entries)
+        self.substitute_known_tokens(entries)
     }
 }
 
@@ -159,11 +137,15 @@ impl BootstrapMachine {
     pub fn members(&self) -> impl Iterator<Item = &String> {
         self.existing_cluster_addresses()
     }
+
+    pub fn reply_to(&self, sender: NodeNum) -> Vec<Announcement> {
+        self.announcements_for_reply(sender)
+    }
 }
 
 #[doc(hidden)]
 impl ChangeCost {
-    pub fn of(before: &Ring, during: &Ring, ability: impl Fn(NodeNum) -> Ability) -> Self {
+    pub fn of(before: &Ring, during: &Ring, ability: impl Fn(NodeNum) -> ServiceLevel) -> Self {
         Self::compute(before, during, ability)
     }
 }
@@ -235,6 +217,18 @@ impl FaultSet {
     pub fn clock_ms(&self, node: NodeNum) -> i64 {
         self.clock_offset_ms(node)
     }
+
+    pub fn names(&self) -> Vec<FaultDescription<NodeNum>> {
+        self.descriptions()
+    }
+
+    pub fn set_clock(&mut self, node: NodeNum, ms: i64) {
+        self.set_clock_offset(node, ms)
+    }
+
+    pub fn set_disk(&mut self, node: NodeNum, fault: Option<DiskFault>) {
+        self.set_disk_fault(node, fault)
+    }
 }
 
 #[doc(hidden)]
@@ -257,7 +251,7 @@ impl HandoffSchedule {
 }
 
 #[doc(hidden)]
-impl HintRule {
+impl HintDecision {
     pub const Kept: Self = Self::AlreadyStored;
 }
 
@@ -269,6 +263,33 @@ impl ImportMachine {
 
     pub fn disks_full(&self) -> bool {
         self.failed_only_from_full_disks()
+    }
+
+    pub fn on_silence(
+        &mut self,
+        silent: &[NodeNum],
+        reachability: ReachabilityFn<'_>,
+    ) -> SmallVec<[WriteToSend; 4]> {
+        self.on_replica_timeout(silent, reachability)
+    }
+
+    pub fn on_write(
+        &mut self,
+        from: NodeNum,
+        reply: &ReplicaResult,
+        reachability: ReachabilityFn<'_>,
+    ) -> SmallVec<[WriteToSend; 4]> {
+        self.on_write_reply(from, reply, reachability)
+    }
+
+    pub fn on_hint(
+        &mut self,
+        from: NodeNum,
+        target: NodeNum,
+        reply: &ReplicaResult,
+        reachability: ReachabilityFn<'_>,
+    ) -> SmallVec<[WriteToSend; 4]> {
+        self.on_hint_reply(from, target, reply, reachability)
     }
 }
 
@@ -305,12 +326,19 @@ impl LatencyWindow {
 }
 
 #[doc(hidden)]
+impl ListedKey {
+    pub fn lacks_huge_value(&self) -> bool {
+        self.is_huge_value_omitted()
+    }
+}
+
+#[doc(hidden)]
 impl ListingMachine {
     pub fn on_answer(
         &mut self,
         number: usize,
         reply: Result<ScanPage, String>,
-        reachability: ReachabilityOf<'_>,
+        reachability: ReachabilityFn<'_>,
     ) -> Vec<ScanToSend> {
         self.on_reply(number, reply, reachability)
     }
@@ -321,6 +349,14 @@ impl ListingMachine {
 
     pub fn failed(&self) -> Vec<(NodeNum, String)> {
         self.failures()
+    }
+
+    pub fn on_silence(
+        &mut self,
+        number: usize,
+        reachability: ReachabilityFn<'_>,
+    ) -> Vec<ScanToSend> {
+        self.on_source_timeout(number, reachability)
     }
 }
 
@@ -412,7 +448,7 @@ impl ProposerMachine {
         from: NodeNum,
         reply: ReplicaResult,
         now: MedianTime,
-        reachability: ReachabilityOf<'_>,
+        reachability: ReachabilityFn<'_>,
     ) -> ProposerStep {
         self.on_reply(from, reply, now, reachability)
     }
@@ -421,9 +457,9 @@ impl ProposerMachine {
         &mut self,
         kept: Ballot,
         spare_ballot: Ballot,
-        reachability: ReachabilityOf<'_>,
+        reachability: ReachabilityFn<'_>,
     ) -> ProposerStep {
-        self.prepare_reusing(kept, spare_ballot, reachability)
+        self.prepare_with_reused_ballot(kept, spare_ballot, reachability)
     }
 
     pub fn ballots(&self) -> u32 {
@@ -449,6 +485,21 @@ impl ProposerMachine {
     pub fn write(&mut self) -> ProposerStep {
         self.start_write_round()
     }
+
+    pub fn move_to(&mut self, placement: Arc<Placement>) {
+        self.switch_placement(placement)
+    }
+
+    pub fn proposed_by(self, node: NodeNum) -> Self {
+        self.with_proposer(node)
+    }
+
+    pub fn on_written(
+        &mut self,
+        acked: Result<Vec<NodeNum>, Vec<(NodeNum, ReplyError)>>,
+    ) -> ProposerStep {
+        self.on_write_result(acked)
+    }
 }
 
 #[doc(hidden)]
@@ -462,7 +513,7 @@ impl ReadMachine {
         &mut self,
         from: NodeNum,
         result: ReplicaResult,
-        reachability: ReachabilityOf<'_>,
+        reachability: ReachabilityFn<'_>,
     ) -> SmallVec<[ReadToSend; 4]> {
         self.on_reply(from, result, reachability)
     }
@@ -477,6 +528,14 @@ impl ReadMachine {
 
     pub fn up_to_date(&self) -> SmallVec<[NodeNum; 4]> {
         self.up_to_date_nodes()
+    }
+
+    pub fn on_silence(
+        &mut self,
+        silent: &[NodeNum],
+        reachability: ReachabilityFn<'_>,
+    ) -> SmallVec<[ReadToSend; 4]> {
+        self.on_replica_timeout(silent, reachability)
     }
 }
 
@@ -520,6 +579,29 @@ impl ScanStep {
 }
 
 #[doc(hidden)]
+impl ServiceLevel {
+    pub fn in_time(node: NodeNum, health_view: &ClusterHealthView) -> Self {
+        Self::for_node_unless_slow(node, health_view)
+    }
+
+    pub fn allowed(node: NodeNum, ring: &Ring) -> Self {
+        Self::allowed_by_topology(node, ring)
+    }
+
+    pub fn of(node: NodeNum, health_view: &ClusterHealthView) -> Self {
+        Self::for_node(node, health_view)
+    }
+
+    pub const Nothing: Self = Self::Unavailable;
+
+    pub const Reads: Self = Self::ServesReads;
+
+    pub const Writes: Self = Self::ServesWrites;
+
+    pub const Hints: Self = Self::StoresHints;
+}
+
+#[doc(hidden)]
 impl SlotDistribution {
     pub fn of(topology: &Topology) -> Self {
         Self::from_topology(topology)
@@ -544,7 +626,7 @@ impl SlotSources {
 
 #[doc(hidden)]
 impl StopCost {
-    pub fn of(ring: &Ring, stopping: NodeNum, ability: impl Fn(NodeNum) -> Ability) -> Self {
+    pub fn of(ring: &Ring, stopping: NodeNum, ability: impl Fn(NodeNum) -> ServiceLevel) -> Self {
         Self::compute(ring, stopping, ability)
     }
 }
@@ -594,6 +676,14 @@ impl WatchMachine {
     pub fn has_passed(&self, feed: &Cursor, busy: &[NodeNum]) -> bool {
         self.has_reached_cursor(feed, busy)
     }
+
+    pub fn move_to(&mut self, ring: Arc<Ring>) -> Result<(), WatchGone> {
+        self.switch_ring(ring)
+    }
+
+    pub fn reported_mut(&mut self) -> &mut ReportedVersions {
+        self.reported_versions_mut()
+    }
 }
 
 #[doc(hidden)]
@@ -633,6 +723,43 @@ impl WriteMachine {
     pub fn disks_full(&self) -> bool {
         self.failed_only_from_full_disks()
     }
+
+    pub fn on_silence(
+        &mut self,
+        silent: &[NodeNum],
+        reachability: ReachabilityFn<'_>,
+    ) -> SmallVec<[WriteToSend; 4]> {
+        self.on_replica_timeout(silent, reachability)
+    }
+
+    pub fn on_write(
+        &mut self,
+        from: NodeNum,
+        reply: &ReplicaResult,
+        reachability: ReachabilityFn<'_>,
+    ) -> SmallVec<[WriteToSend; 4]> {
+        self.on_write_reply(from, reply, reachability)
+    }
+
+    pub fn on_hint(
+        &mut self,
+        from: NodeNum,
+        target: NodeNum,
+        counted: bool,
+        reply: &ReplicaResult,
+        reachability: ReachabilityFn<'_>,
+    ) -> SmallVec<[WriteToSend; 4]> {
+        self.on_hint_reply(from, target, counted, reply, reachability)
+    }
+
+    pub fn move_to(
+        &mut self,
+        to: Arc<Placement>,
+        excluded: &[NodeNum],
+        reachability: ReachabilityFn<'_>,
+    ) -> SmallVec<[WriteToSend; 4]> {
+        self.switch_placement(to, excluded, reachability)
+    }
 }
 
 #[doc(hidden)]
@@ -647,7 +774,7 @@ impl<'a> ScanPageBuilder<'a> {
 }
 
 #[doc(hidden)]
-impl<N: Copy + Ord> FaultName<N> {
+impl<N: Copy + Ord> FaultDescription<N> {
     pub fn of_cuts(links: &BTreeSet<(N, N)>) -> Vec<Self> {
         Self::from_cuts(links)
     }

@@ -45,7 +45,7 @@ pub fn may_replace_damaged(readable: Option<Version>, record: &Record) -> bool {
 
 /// What to do with an incoming hint, given any stored hint for the same home replica and key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum HintRule {
+pub enum HintDecision {
     /// Store the hint, replacing any older one. If the older hint counted toward a quorum, the new
     /// one is marked as counted too, so that it does not expire.
     Keep { counted: bool },
@@ -66,16 +66,20 @@ pub fn decide_hint(
     counted: bool,
     bytes: u64,
     space_left: u64,
-) -> HintRule {
+) -> HintDecision {
     let was_counted = stored.is_some_and(|(_, counted)| counted);
     if stored.is_some_and(|(stored_version, _)| stored_version >= version) {
-        return if counted && !was_counted { HintRule::Promote } else { HintRule::AlreadyStored };
+        return if counted && !was_counted {
+            HintDecision::Promote
+        } else {
+            HintDecision::AlreadyStored
+        };
     }
 
     if bytes > space_left {
-        HintRule::Full
+        HintDecision::Full
     } else {
-        HintRule::Keep { counted: counted || was_counted }
+        HintDecision::Keep { counted: counted || was_counted }
     }
 }
 
@@ -88,11 +92,14 @@ pub fn excessive_skew_ms(timestamp: Hlc, wall_ms: u64, skew_max_ms: u64) -> Opti
 
 // Former names, kept for compatibility.
 #[doc(hidden)]
-pub use {decide_hint as hint, decide_write as write, excessive_skew_ms as too_far_ahead};
+pub use {
+    HintDecision as HintRule, decide_hint as hint, decide_write as write,
+    excessive_skew_ms as too_far_ahead,
+};
 
 #[cfg(test)]
 mod tests {
-    use a3_types::{Content, Key, Writer};
+    use a3_types::{Content, Key, WriterId};
     use proptest::prelude::*;
 
     use super::*;
@@ -100,14 +107,14 @@ mod tests {
     fn record(hlc: u64, value: Option<u8>) -> Record {
         let key = Key::new("k").unwrap();
         let content = value.map_or(Content::Tombstone, |v| Content::value(vec![v]));
-        Record::new(&key, Version::plain(Hlc(hlc), Writer(1)), Hlc(hlc), content)
+        Record::new(&key, Version::plain(Hlc(hlc), WriterId(1)), Hlc(hlc), content)
     }
 
     #[test]
     fn floor_rejects_a_record_only_if_no_row_is_stored() {
         let floor = Floor {
             written: Hlc(10),
-            version: Version::plain(Hlc(10), Writer(9)),
+            version: Version::plain(Hlc(10), WriterId(9)),
             ballot: Default::default(),
         };
         assert_eq!(decide_write(None, &floor, &record(10, Some(1))), WriteRule::BelowFloor);
@@ -128,21 +135,24 @@ mod tests {
 
     #[test]
     fn hint_is_stored_promoted_ignored_or_rejected() {
-        let v = |h| Version::plain(Hlc(h), Writer(1));
-        assert_eq!(decide_hint(None, v(1), false, 5, 5), HintRule::Keep { counted: false });
-        assert_eq!(decide_hint(None, v(1), true, 6, 5), HintRule::Full);
-        assert_eq!(decide_hint(Some((v(1), false)), v(1), true, 6, 5), HintRule::Promote);
-        assert_eq!(decide_hint(Some((v(1), true)), v(1), false, 6, 5), HintRule::AlreadyStored);
+        let v = |h| Version::plain(Hlc(h), WriterId(1));
+        assert_eq!(decide_hint(None, v(1), false, 5, 5), HintDecision::Keep { counted: false });
+        assert_eq!(decide_hint(None, v(1), true, 6, 5), HintDecision::Full);
+        assert_eq!(decide_hint(Some((v(1), false)), v(1), true, 6, 5), HintDecision::Promote);
+        assert_eq!(decide_hint(Some((v(1), true)), v(1), false, 6, 5), HintDecision::AlreadyStored);
         assert_eq!(
             decide_hint(Some((v(2), false)), v(1), true, 6, 5),
-            HintRule::Promote,
+            HintDecision::Promote,
             "the newer hint replaces both"
         );
-        assert_eq!(decide_hint(Some((v(2), true)), v(1), true, 6, 5), HintRule::AlreadyStored);
-        assert_eq!(decide_hint(Some((v(2), false)), v(1), false, 6, 5), HintRule::AlreadyStored);
+        assert_eq!(decide_hint(Some((v(2), true)), v(1), true, 6, 5), HintDecision::AlreadyStored);
+        assert_eq!(
+            decide_hint(Some((v(2), false)), v(1), false, 6, 5),
+            HintDecision::AlreadyStored
+        );
         assert_eq!(
             decide_hint(Some((v(1), true)), v(2), false, 5, 5),
-            HintRule::Keep { counted: true }
+            HintDecision::Keep { counted: true }
         );
     }
 

@@ -16,7 +16,7 @@ use super::problem::ProblemBody;
 use super::{NodeName, encode_key};
 
 /// The content type of a JSON merge patch (RFC 7396).
-pub const MERGE_PATCH: &str = "application/merge-patch+json";
+pub const MERGE_PATCH_CONTENT_TYPE: &str = "application/merge-patch+json";
 
 /// JSON that is passed through verbatim, so that numbers keep their precision.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -409,3 +409,7 @@ impl ExportEndBody {
         self.covered.unwrap_or(self.strict)
     }
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use MERGE_PATCH_CONTENT_TYPE as MERGE_PATCH;

@@ -23,7 +23,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::version::TLS13;
 use rustls::{ClientConfig, RootCertStore};
 
-use super::{TokenSigner, crypto_provider, pem_text};
+use super::{TokenSigner, crypto_provider, sanitize_pem};
 
 /// The length of a CA's ID, which is short enough to compare by eye.
 const ID_BYTES: usize = 4;
@@ -35,7 +35,7 @@ const COMMON_NAME_PREFIX: &str = "a3 cluster CA";
 /// default.
 const KEY_ALGORITHM: &SignatureAlgorithm = &PKCS_ECDSA_P256_SHA256;
 /// The PEM label of an RFC 5915 key.
-const BARE_KEY_LABEL: &str = "EC PRIVATE KEY";
+const SEC1_KEY_PEM_LABEL: &str = "EC PRIVATE KEY";
 /// Prepending this header converts a 121-byte RFC 5915 P-256 key to PKCS #8 (RFC 5208). It encodes
 /// the total length, the version, the algorithm and curve, and the key's length.
 const PKCS8_HEADER: &[u8] = b"\x30\x81\x93\x02\x01\x00\x30\x13\x06\x07\x2a\x86\x48\xce\x3d\x02\x01\
@@ -120,7 +120,7 @@ impl ClusterCa {
     /// # Errors
     /// Fails if the file cannot be read, or is incomplete or damaged.
     pub fn load(path: &Path) -> Result<Self, CaError> {
-        Self::from_pem(&pem_text(fs::read(path).map_err(CaError::Unreadable)?))
+        Self::from_pem(&sanitize_pem(fs::read(path).map_err(CaError::Unreadable)?))
     }
 
     fn from_pem(pem: &[u8]) -> Result<Self, CaError> {
@@ -251,12 +251,12 @@ fn expand_bare_keys(file: &[u8]) -> Result<Vec<u8>, CaError> {
 
     // Leave the file unchanged if it has no bare keys. Do the same if an EC key already comes with
     // a certificate, which means that another tool created the CA.
-    if count(BARE_KEY_LABEL) == 0 || count("CERTIFICATE") > count("PRIVATE KEY") {
+    if count(SEC1_KEY_PEM_LABEL) == 0 || count("CERTIFICATE") > count("PRIVATE KEY") {
         return Ok(file.to_vec());
     }
 
     let expand = |part: &Pem| match part.tag() {
-        BARE_KEY_LABEL => {
+        SEC1_KEY_PEM_LABEL => {
             let key = KeyPair::try_from([PKCS8_HEADER, part.contents()].concat());
             encode_ca_file(&key.map_err(|_| CaError::NotCreatedByA3)?)
         }
@@ -313,7 +313,7 @@ mod tests {
         let inner = &key.serialized_der()[29..];
         let curve = b"\xa0\x0a\x06\x08\x2a\x86\x48\xce\x3d\x03\x01\x07";
         let der = [b"\x30\x77", &inner[2..39], curve, &inner[39..]].concat();
-        let bare = pem::encode(&Pem::new(BARE_KEY_LABEL, der));
+        let bare = pem::encode(&Pem::new(SEC1_KEY_PEM_LABEL, der));
 
         let read = |text: &str| ClusterCa::from_pem(text.as_bytes());
         assert_eq!(read(&bare).unwrap().id(), fingerprint(&key));

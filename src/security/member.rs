@@ -17,7 +17,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use super::ca::Validity;
-use super::{CaError, ClusterCa, TlsStream, node_provider};
+use super::{CaError, ClusterCa, TlsStream, node_crypto_provider};
 
 /// The DNS name in every member's certificate. `.localhost` is reserved (RFC 6761), so it cannot
 /// collide with a public name.
@@ -60,7 +60,7 @@ pub struct MemberTls {
     connector: TlsConnector,
     ca_id: String,
     /// Whether plaintext connections to and from peers are allowed.
-    allows_plain: bool,
+    allows_plaintext: bool,
 }
 
 impl MemberTls {
@@ -74,7 +74,7 @@ impl MemberTls {
         let (certificate, key) = ca.issue_certificate(names, Validity::NeverExpires)?;
         let roots = Arc::new(ca.root_certificates()?);
         let chain = vec![certificate];
-        let provider = Arc::new(node_provider());
+        let provider = Arc::new(node_crypto_provider());
 
         let client_verifier =
             WebPkiClientVerifier::builder_with_provider(roots.clone(), Arc::clone(&provider))
@@ -102,12 +102,12 @@ impl MemberTls {
             acceptor: Arc::new(server).into(),
             connector: Arc::new(client).into(),
             ca_id: ca.id().to_owned(),
-            allows_plain,
+            allows_plaintext: allows_plain,
         })
     }
 
-    pub fn allows_plain(&self) -> bool {
-        self.allows_plain
+    pub fn allows_plaintext(&self) -> bool {
+        self.allows_plaintext
     }
 
     /// Accepts a connection from a member, and returns the stream and the member's instance ID.

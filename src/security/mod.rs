@@ -26,7 +26,7 @@ mod tokens;
 pub use ca::{CaError, ClusterCa};
 pub use member::{HandshakeError, MemberTls, begins_with_tls};
 pub use own_certificate::{CertificateError, OperatorCertificate};
-pub use rest::{CLUSTER_NAME, RestTls};
+pub use rest::{CLUSTER_TLS_HOSTNAME, RestTls};
 pub use stream::TlsStream;
 pub use tokens::TokenSigner;
 
@@ -44,7 +44,7 @@ use rustls::{ClientConfig, RootCertStore};
 
 /// Strips NUL and non-ASCII bytes from a PEM file, because Windows editors and shells may add a
 /// byte order mark or write UTF-16.
-fn pem_text(mut file: Vec<u8>) -> Vec<u8> {
+fn sanitize_pem(mut file: Vec<u8>) -> Vec<u8> {
     file.retain(|byte| byte.is_ascii() && *byte != 0);
     file
 }
@@ -54,7 +54,7 @@ fn pem_text(mut file: Vec<u8>) -> Vec<u8> {
 /// # Errors
 /// Fails if the file cannot be read, or contains no certificate.
 pub fn client_config_from_pem(file: &Path) -> io::Result<ClientConfig> {
-    let text = pem_text(std::fs::read(file)?);
+    let text = sanitize_pem(std::fs::read(file)?);
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(CertificateDer::pem_slice_iter(&text).map_while(Result::ok));
     if roots.is_empty() {
@@ -86,13 +86,13 @@ pub fn crypto_provider() -> CryptoProvider {
 /// A rustls server ignores the order of its groups, and chooses P-384 if the client supports it
 /// (`NamedGroup::rank`). P-384 doubles the CPU time of a handshake. A client that starts
 /// with X25519, as Chromium does, would also need a second round trip.
-fn node_provider() -> CryptoProvider {
+fn node_crypto_provider() -> CryptoProvider {
     CryptoProvider { kx_groups: vec![X25519, SECP256R1], ..crypto_provider() }
 }
 
 // Former names, kept for compatibility.
 #[doc(hidden)]
 pub use {
-    OperatorCertificate as OwnCertificate, client_config_from_pem as client_trusting,
-    crypto_provider as provider,
+    CLUSTER_TLS_HOSTNAME as CLUSTER_NAME, OperatorCertificate as OwnCertificate,
+    client_config_from_pem as client_trusting, crypto_provider as provider,
 };

@@ -16,7 +16,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::sign::{CertifiedKey, SigningKey};
 use webpki::EndEntityCert;
 
-use super::{node_provider, pem_text};
+use super::{node_crypto_provider, sanitize_pem};
 
 /// The size limit for each file. A typical certificate chain is only a few kilobytes.
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
@@ -105,7 +105,7 @@ impl OperatorCertificate {
     }
 
     /// Returns the current certificate if it covers this host name or address.
-    pub(super) fn for_name(&self, name: &str) -> Option<Arc<CertifiedKey>> {
+    pub(super) fn certified_key_for_host(&self, name: &str) -> Option<Arc<CertifiedKey>> {
         let key = Arc::clone(&self.current.lock().key);
         let certificate = EndEntityCert::try_from(key.cert.first()?).ok()?;
         certificate.verify_is_valid_for_subject_name(&ServerName::try_from(name).ok()?).ok()?;
@@ -131,7 +131,7 @@ impl LoadedCertificate {
 
         let key = PrivateKeyDer::from_pem_slice(&read_file("TLS_KEY", key_path)?);
         let key = key.map_err(|_| CertificateError::NoKey)?;
-        let key = node_provider()
+        let key = node_crypto_provider()
             .key_provider
             .load_private_key(key)
             .map_err(damaged_certificate_error)?;
@@ -142,7 +142,7 @@ impl LoadedCertificate {
         chain[..=leaf_index].reverse();
 
         let first = EndEntityCert::try_from(&chain[0]).map_err(damaged_certificate_error)?;
-        if !has_names(&first) {
+        if !has_subject_alt_names(&first) {
             return Err(CertificateError::NoNames);
         }
         let (not_before, not_after) = validity_period(&first)?;
@@ -177,14 +177,14 @@ fn read_file(setting: &'static str, path: &Path) -> Result<Vec<u8>, CertificateE
         if content.len() as u64 > FILE_BYTES_MAX {
             return Err(io::Error::other(format!("the file exceeds {FILE_BYTES_MAX} bytes")));
         }
-        Ok(pem_text(content))
+        Ok(sanitize_pem(content))
     };
     read().map_err(|error| CertificateError::Unreadable { setting, path: path.to_owned(), error })
 }
 
 /// Whether a certificate covers any DNS name or IP address. `webpki` exposes the full list only in
 /// its name mismatch error, so we trigger that error by verifying a dummy address.
-fn has_names(certificate: &EndEntityCert<'_>) -> bool {
+fn has_subject_alt_names(certificate: &EndEntityCert<'_>) -> bool {
     let address = ServerName::from(std::net::Ipv4Addr::UNSPECIFIED);
     let error = certificate.verify_is_valid_for_subject_name(&address);
     !matches!(error, Err(webpki::Error::CertNotValidForName(names)) if names.presented.is_empty())
@@ -263,15 +263,15 @@ mod tests {
             write(&files);
             let error = own.reload(NOW_MS).unwrap_err().to_string();
             assert!(error.contains(reason), "{reason}: {error}");
-            assert!(own.for_name("old.example").is_some());
-            assert!(own.for_name("new.example").is_none());
+            assert!(own.certified_key_for_host("old.example").is_some());
+            assert!(own.certified_key_for_host("new.example").is_none());
             assert_eq!(own.expires_at(), START_OF_2028);
         }
 
         write(&new);
         assert!(own.reload(NOW_MS).unwrap());
-        assert!(own.for_name("old.example").is_none());
-        assert!(own.for_name("new.example").is_some());
+        assert!(own.certified_key_for_host("old.example").is_none());
+        assert!(own.certified_key_for_host("new.example").is_some());
     }
 
     #[test]
@@ -283,7 +283,7 @@ mod tests {
         for chain in [format!("\u{feff}{own}{issuer}"), format!("{issuer}{own}")] {
             fs::write(file.path(), chain + &key).unwrap();
             let own = OperatorCertificate::load(file.path(), file.path()).unwrap();
-            assert_eq!(own.for_name("own.example").unwrap().cert.len(), 2);
+            assert_eq!(own.certified_key_for_host("own.example").unwrap().cert.len(), 2);
             assert_eq!(own.expires_at(), START_OF_2028);
         }
     }

@@ -16,7 +16,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsAcceptor;
 
 use super::ca::Validity;
-use super::{CaError, ClusterCa, OperatorCertificate, TlsStream, node_provider};
+use super::{CaError, ClusterCa, OperatorCertificate, TlsStream, node_crypto_provider};
 
 /// A certificate older than this is reissued when the next client connects.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(24 * 3600);
@@ -25,9 +25,9 @@ const RENEWAL_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 const CERTIFICATES_MAX: usize = 64;
 /// A host name that all nodes share. A CLI that has the CA file sends this name in the TLS
 /// handshake, so that the node presents its certificate from the cluster CA instead of `TLS_CERT`.
-pub const CLUSTER_NAME: &str = "cluster.localhost";
+pub const CLUSTER_TLS_HOSTNAME: &str = "cluster.localhost";
 /// The names that clients on the same machine use.
-const LOCAL_NAMES: &[&str] = &["localhost", "127.0.0.1", "::1"];
+const LOOPBACK_HOSTS: &[&str] = &["localhost", "127.0.0.1", "::1"];
 /// The ALPN identifiers for HTTP/2 and HTTP/1.1 (RFC 7301).
 const ALPN_PROTOCOLS: &[&[u8]] = &[b"h2", b"http/1.1"];
 
@@ -109,13 +109,15 @@ impl RestTls {
         names.push(address.to_string());
         let is_address = |name: &&String| name.parse::<IpAddr>().is_ok();
         let addresses = names.iter().filter(is_address).cloned().collect();
-        names.extend(LOCAL_NAMES.iter().chain([&CLUSTER_NAME]).map(|name| (*name).to_owned()));
+        names.extend(
+            LOOPBACK_HOSTS.iter().chain([&CLUSTER_TLS_HOSTNAME]).map(|name| (*name).to_owned()),
+        );
         names.sort_unstable();
         names.dedup();
 
         let (certificate, key) =
             self.ca.issue_certificate(names, Validity::ForClients { now_ms })?;
-        let cluster_cert = CertifiedKey::from_der(vec![certificate], key, &node_provider());
+        let cluster_cert = CertifiedKey::from_der(vec![certificate], key, &node_crypto_provider());
         let cluster_cert = Arc::new(cluster_cert.map_err(CaError::damaged)?);
         let resolver = CertificateResolver {
             cluster_cert,
@@ -123,7 +125,7 @@ impl RestTls {
             addresses,
         };
 
-        let mut config = ServerConfig::builder_with_provider(Arc::new(node_provider()))
+        let mut config = ServerConfig::builder_with_provider(Arc::new(node_crypto_provider()))
             .with_protocol_versions(&[&TLS13])
             .map_err(CaError::damaged)?
             .with_no_client_auth()
@@ -148,9 +150,12 @@ impl ResolvesServerCert for CertificateResolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let operator_cert =
             self.operator_cert.as_ref().and_then(|operator_cert| match hello.server_name() {
-                Some(CLUSTER_NAME) => None,
-                Some(name) => operator_cert.for_name(name),
-                None => self.addresses.iter().find_map(|address| operator_cert.for_name(address)),
+                Some(CLUSTER_TLS_HOSTNAME) => None,
+                Some(name) => operator_cert.certified_key_for_host(name),
+                None => self
+                    .addresses
+                    .iter()
+                    .find_map(|address| operator_cert.certified_key_for_host(address)),
             });
         Some(operator_cert.unwrap_or_else(|| Arc::clone(&self.cluster_cert)))
     }

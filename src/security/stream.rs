@@ -85,7 +85,7 @@ mod tests {
     use tokio_rustls::TlsConnector;
 
     use super::*;
-    use crate::security::{CLUSTER_NAME, ClusterCa, MemberTls, RestTls};
+    use crate::security::{CLUSTER_TLS_HOSTNAME, ClusterCa, MemberTls, RestTls};
 
     /// The real time, which clients use to validate certificates.
     struct ClientClock;
@@ -124,7 +124,7 @@ mod tests {
         let rest = RestTls::new(ca, &[], None, Arc::new(ClientClock));
 
         let (outgoing, incoming) = sockets().await;
-        let connecting = client.connect(CLUSTER_NAME.try_into().unwrap(), outgoing);
+        let connecting = client.connect(CLUSTER_TLS_HOSTNAME.try_into().unwrap(), outgoing);
         let (_, rest_server) = tokio::try_join!(connecting, rest.accept(incoming)).unwrap();
 
         for server in [rest_server, members().await.1] {

@@ -69,7 +69,7 @@ impl TokenSigner {
     }
 
     /// Returns the byte offset of the first token in `text`.
-    pub fn find_in(text: &str) -> Option<usize> {
+    pub fn find_token_offset(text: &str) -> Option<usize> {
         text.find(JWT_HEADER)
     }
 }
@@ -80,13 +80,13 @@ fn decode_claims(claims: &str) -> Option<AccessToken> {
 
 #[cfg(test)]
 mod tests {
-    use a3_types::{AccessId, Grants};
+    use a3_types::{AccessTokenId, Grants};
 
     use super::*;
 
     fn token() -> AccessToken {
         AccessToken {
-            id: AccessId("k7Qm2p9x41Zc".into()),
+            id: AccessTokenId("k7Qm2p9x41Zc".into()),
             name: "shop".into(),
             created: 1_800_000_000,
             expires: Some(1_800_000_060),

@@ -49,7 +49,7 @@ impl ServeError {
     }
 
     /// Whether an operator must change the configuration before the node can start.
-    pub fn is_configuration(&self) -> bool {
+    pub fn is_configuration_error(&self) -> bool {
         match self {
             ServeError::Open(
                 OpenError::Locked { .. }
@@ -82,8 +82,8 @@ mod tests {
             source: kind.into(),
         };
 
-        assert!(!listen_error(io::ErrorKind::AddrInUse).is_configuration());
-        assert!(listen_error(io::ErrorKind::AddrNotAvailable).is_configuration());
-        assert!(listen_error(io::ErrorKind::PermissionDenied).is_configuration());
+        assert!(!listen_error(io::ErrorKind::AddrInUse).is_configuration_error());
+        assert!(listen_error(io::ErrorKind::AddrNotAvailable).is_configuration_error());
+        assert!(listen_error(io::ErrorKind::PermissionDenied).is_configuration_error());
     }
 }

@@ -25,7 +25,7 @@ const DEBUG_LOG_DIRECTIVE: &str = "a3::events=debug";
 pub(crate) struct Logging {
     queue: Arc<LogQueue>,
     #[cfg(feature = "otlp")]
-    _traces: Option<super::traces::Traces>,
+    _trace_exporter: Option<super::traces::TraceExporter>,
 }
 
 impl Drop for Logging {
@@ -51,7 +51,7 @@ pub(crate) fn init(config: &Config) -> Result<Logging, ServeError> {
         .map_err(|e| ServeError::Logging(e.to_string()))?;
 
     #[cfg(feature = "otlp")]
-    if let Some(traces) = super::traces::Traces::start(config)? {
+    if let Some(traces) = super::traces::TraceExporter::start(config)? {
         let lines = fmt::layer()
             .with_writer(Arc::clone(&queue))
             .with_ansi(is_terminal)
@@ -64,7 +64,7 @@ pub(crate) fn init(config: &Config) -> Result<Logging, ServeError> {
         for warning in &traces.warnings {
             tracing::warn!(target: LOG_TARGET, "{warning}");
         }
-        return Ok(Logging { queue, _traces: Some(traces) });
+        return Ok(Logging { queue, _trace_exporter: Some(traces) });
     }
 
     let lines = fmt()
@@ -80,7 +80,7 @@ pub(crate) fn init(config: &Config) -> Result<Logging, ServeError> {
     Ok(Logging {
         queue,
         #[cfg(feature = "otlp")]
-        _traces: None,
+        _trace_exporter: None,
     })
 }
 

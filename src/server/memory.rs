@@ -97,11 +97,11 @@ fn system_budget(read: &impl Fn(&Path) -> Option<String>) -> u64 {
 /// Returns the lowest memory limit among this process's cgroups and their ancestors.
 fn cgroup_limit(read: &impl Fn(&Path) -> Option<String>) -> Option<u64> {
     let cgroups = read(Path::new("/proc/self/cgroup"))?;
-    cgroups.lines().filter_map(|line| hierarchy_limit(line, read)).min()
+    cgroups.lines().filter_map(|line| cgroup_hierarchy_limit(line, read)).min()
 }
 
 /// Returns the lowest limit in the hierarchy that one line of `/proc/self/cgroup` describes.
-fn hierarchy_limit(line: &str, read: &impl Fn(&Path) -> Option<String>) -> Option<u64> {
+fn cgroup_hierarchy_limit(line: &str, read: &impl Fn(&Path) -> Option<String>) -> Option<u64> {
     let (controllers, group) = line.split_once(':')?.1.split_once(":/")?;
     let (root, files) = match controllers {
         "" => ("/sys/fs/cgroup", &["memory.max", "memory.high"][..]),

@@ -18,7 +18,7 @@ use crate::{http, mesh};
 /// The interval at which gauges are read and the metrics recorder does its upkeep.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(1);
 const VERSION: &str = env!("CARGO_PKG_VERSION");
-const SLOT_HEALTH: [&str; 4] = ["full", "quorum", "stood_in", "lost"];
+const SLOT_HEALTH_LABELS: [&str; 4] = ["full", "quorum", "stood_in", "lost"];
 
 /// The number of dropped log lines. This is a static because logging starts before the metrics
 /// recorder is installed.
@@ -32,7 +32,7 @@ metrics::table! {
         "Number of slots, by how many of their home replicas are reachable: all (`full`), \
          a majority (`quorum`), enough for a quorum only with fallbacks (`stood_in`), or too \
          few for any quorum (`lost`).",
-        health: &SLOT_HEALTH;
+        health: &SLOT_HEALTH_LABELS;
     SLOTS_OWNED: Gauge = "a3_ring_slots_owned",
         "Number of slots for which this node is a home replica.";
     STORE_KEYS: Gauge = "a3_store_keys", "Number of live keys on this node.";
@@ -49,7 +49,7 @@ metrics::table! {
 }
 
 /// The metric definitions from every layer.
-const TABLES: [&[&[Metric]]; 5] = [
+const METRIC_DEFINITIONS: [&[&[Metric]]; 5] = [
     &[METRICS, super::security::METRICS],
     http::METRIC_TABLES,
     a3_node::METRIC_TABLES,
@@ -58,7 +58,7 @@ const TABLES: [&[&[Metric]]; 5] = [
 ];
 
 pub(super) fn all_metrics() -> impl Iterator<Item = Metric> {
-    TABLES.into_iter().flatten().copied().flatten().copied()
+    METRIC_DEFINITIONS.into_iter().flatten().copied().flatten().copied()
 }
 
 pub(super) fn install() -> Result<PrometheusHandle, ServeError> {
@@ -120,11 +120,11 @@ struct NodeGauges {
     keys: Gauge,
     tombstones: Gauge,
     bytes: Gauge,
-    file: Gauge,
+    file_bytes: Gauge,
     wal_bytes: Gauge,
     disk_free: Gauge,
     epoch: Gauge,
-    slots: [Gauge; SLOT_HEALTH.len()],
+    slots: [Gauge; SLOT_HEALTH_LABELS.len()],
     owned_slots: Gauge,
     ready: Gauge,
 }
@@ -136,11 +136,11 @@ impl NodeGauges {
             keys: unlabeled(STORE_KEYS),
             tombstones: unlabeled(STORE_TOMBSTONES),
             bytes: unlabeled(STORE_BYTES),
-            file: unlabeled(STORE_FILE),
+            file_bytes: unlabeled(STORE_FILE),
             wal_bytes: unlabeled(STORE_WAL),
             disk_free: unlabeled(STORE_DISK_FREE),
             epoch: unlabeled(EPOCH),
-            slots: SLOT_HEALTH.map(|health| metrics::gauge(SLOTS, &[("health", health)])),
+            slots: SLOT_HEALTH_LABELS.map(|health| metrics::gauge(SLOTS, &[("health", health)])),
             owned_slots: unlabeled(SLOTS_OWNED),
             ready: unlabeled(READY),
         }
@@ -151,7 +151,7 @@ impl NodeGauges {
         self.keys.set(totals.keys as f64);
         self.tombstones.set(totals.tombstones as f64);
         self.bytes.set(totals.bytes as f64);
-        self.file.set(totals.file_bytes as f64);
+        self.file_bytes.set(totals.file_bytes as f64);
         self.wal_bytes.set(totals.wal_bytes as f64);
         self.ready.set(f64::from(u8::from(node.readiness().ready)));
 

@@ -196,7 +196,7 @@ impl RunningNode<'_> {
         let Self { config, node, store, .. } = *self;
         let mut store_failure = store.wait_for_failure();
         let mut removal = Box::pin(node.wait_until_replaced());
-        let mut restart = Box::pin(node.restart_required());
+        let mut restart = Box::pin(node.wait_until_restart_required());
         let mut join = Box::pin(node.join_cluster_as(config.place));
         let mut has_joined = false;
         notify_manager("STATUS=waiting to join the cluster; see GET /readyz?verbose for details");

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use a3_ports::NodeStateStore;
 use a3_storage::SqliteStore;
-use a3_types::Features;
+use a3_types::FeatureLevel;
 use a3_types::limits::RESULT_RETENTION_MS;
 use a3_types::memory::MemoryPlan;
 
@@ -52,7 +52,7 @@ pub(super) fn node_options(config: &Config, memory: MemoryPlan) -> a3_node::Opti
         gc_grace: config.gc_grace,
         results_kept: Duration::from_millis(RESULT_RETENTION_MS),
         drain_time: config.drain_time,
-        features: Features::SUPPORTED,
+        features: FeatureLevel::SUPPORTED,
         features_max: config.features_max,
         prefix_rules: config.prefix_rules_hash(),
         memory,
@@ -67,7 +67,8 @@ pub(super) fn mesh_options(
 ) -> Result<mesh::Options, ServeError> {
     let instance = store.identity().instance;
     let tls = ca.map(|ca| MemberTls::new(ca, instance, config.mesh_insecure)).transpose();
-    let tls = tls.map_err(|error| ServeError::Security(security::ca_problem(config, &error)))?;
+    let tls =
+        tls.map_err(|error| ServeError::Security(security::describe_ca_error(config, &error)))?;
 
     Ok(mesh::Options {
         tls: tls.map(Arc::new),

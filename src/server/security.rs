@@ -38,7 +38,7 @@ impl SecurityFiles {
     /// Returns one line for each unusable file.
     pub(super) fn load(config: &Config) -> Result<Self, String> {
         let ca = config.cluster_ca.as_deref().map(load_ca).transpose();
-        let ca = ca.map_err(|error| ca_problem(config, &error));
+        let ca = ca.map_err(|error| describe_ca_error(config, &error));
         let certificate = match (&config.tls_cert, &config.tls_key) {
             (Some(certificate), Some(key)) => OperatorCertificate::load(certificate, key)
                 .map(Some)
@@ -67,7 +67,7 @@ impl SecurityFiles {
     }
 }
 
-pub(super) fn ca_problem(config: &Config, error: &CaError) -> String {
+pub(super) fn describe_ca_error(config: &Config, error: &CaError) -> String {
     let path = config.cluster_ca.clone().unwrap_or_default();
     format!("CLUSTER_CA is {}, but {error}", path.display())
 }

@@ -25,13 +25,13 @@ const EXPORTED_TARGET: &str = "a3::events";
 
 /// The trace exporter. Dropping it flushes the remaining spans.
 #[derive(Debug)]
-pub(super) struct Traces {
+pub(super) struct TraceExporter {
     provider: SdkTracerProvider,
     /// A warning for each environment variable that is ignored.
     pub(super) warnings: Vec<String>,
 }
 
-impl Traces {
+impl TraceExporter {
     /// Starts exporting traces, or returns `None` if no endpoint is set. Must be called from within
     /// the tokio runtime that the exporter should use.
     ///
@@ -61,7 +61,7 @@ impl Traces {
     }
 }
 
-impl Drop for Traces {
+impl Drop for TraceExporter {
     fn drop(&mut self) {
         if let Err(error) = self.provider.shutdown() {
             tracing::warn!(target: LOG_TARGET, %error, "cannot flush the remaining traces");

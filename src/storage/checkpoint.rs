@@ -18,7 +18,7 @@ use a3_ports::log;
 use parking_lot::{Condvar, Mutex};
 use rusqlite::{Connection, ErrorCode};
 
-use super::database::batch_error::{BatchError, is_damage};
+use super::database::batch_error::{BatchError, indicates_damage};
 use super::database::connection;
 use super::database::files::is_quota_exhausted;
 use super::database::migrations::SCHEMA_VERSION;
@@ -58,7 +58,7 @@ struct CheckpointSignal {
     log_restarts: u64,
     /// Whether a reader's old snapshot is preventing the write-ahead log from restarting. While
     /// this is set, the writer exceeds the log's size limit instead of waiting.
-    is_pinned: bool,
+    is_wal_pinned: bool,
     is_closing: bool,
 }
 
@@ -93,8 +93,8 @@ impl Checkpointer {
         let Ok((_, log)) = checkpoint(conn, &CheckpointMode::Noop) else { return };
 
         let mut signal = self.signal.lock();
-        let limit = self.disk.log_limit();
-        let at_limit = log.bytes() >= limit && !signal.is_pinned;
+        let limit = self.disk.wal_limit_bytes();
+        let at_limit = log.bytes() >= limit && !signal.is_wal_pinned;
         let step_bytes = WAL_BYTES_PER_CHECKPOINT.min(limit / 4);
         signal.has_new_commits = true;
         signal.is_due |= at_limit || log.uncopied_bytes() >= signal.uncopied_bytes + step_bytes;
@@ -106,20 +106,20 @@ impl Checkpointer {
             let restarts_before = signal.log_restarts;
             let wait = self.log_restarted.wait_while_for(
                 &mut signal,
-                |signal| signal.log_restarts == restarts_before && !signal.is_pinned,
+                |signal| signal.log_restarts == restarts_before && !signal.is_wal_pinned,
                 WAL_RESTART_TIMEOUT,
             );
             if wait.timed_out() {
                 drop(signal);
-                self.mark_pinned(log);
+                self.mark_wal_pinned(log);
             }
         }
     }
 
     /// Records that a reader is preventing the write-ahead log from restarting, and wakes the
     /// writer so that it stops waiting for the restart.
-    fn mark_pinned(&self, log: WalStatus) {
-        let was_pinned = std::mem::replace(&mut self.signal.lock().is_pinned, true);
+    fn mark_wal_pinned(&self, log: WalStatus) {
+        let was_pinned = std::mem::replace(&mut self.signal.lock().is_wal_pinned, true);
         self.log_restarted.notify_one();
         if !was_pinned {
             log::warn!(
@@ -150,7 +150,7 @@ impl Checkpointer {
 
             let usage = self.disk.measure(conn, &self.status);
             self.disk.ensure_spare_file(&usage);
-            let is_too_long = usage.wal_bytes > self.disk.log_limit() / 4 * 5;
+            let is_too_long = usage.wal_bytes > self.disk.wal_limit_bytes() / 4 * 5;
             if has_written || is_too_long {
                 self.step(conn, is_too_long);
             }
@@ -204,7 +204,7 @@ impl Checkpointer {
 
         if is_too_long {
             self.between_commits(conn, || self.truncate_log(conn));
-        } else if log.bytes() >= self.disk.log_limit() / 2 {
+        } else if log.bytes() >= self.disk.wal_limit_bytes() / 2 {
             self.between_commits(conn, || ());
         }
     }
@@ -216,24 +216,24 @@ impl Checkpointer {
         // Run a non-blocking checkpoint first, so that little is left to copy while the writer is
         // blocked.
         let (_, log) = self.try_checkpoint(conn, &CheckpointMode::Passive)?;
-        if log.uncopied_bytes() > 0 && self.signal.lock().is_pinned {
+        if log.uncopied_bytes() > 0 && self.signal.lock().is_wal_pinned {
             return None;
         }
 
-        let _gate = self.counters.commit_gate();
+        let _gate = self.counters.commit_lock();
         let (is_blocked, log) = self.try_checkpoint(conn, &CheckpointMode::Restart)?;
         if is_blocked {
             // A reader is holding an old snapshot. Remember that, or every retry would block
             // commits while waiting for the same reader.
-            if log.uncopied_bytes() > self.disk.log_limit() / 4 {
-                self.mark_pinned(log);
+            if log.uncopied_bytes() > self.disk.wal_limit_bytes() / 4 {
+                self.mark_wal_pinned(log);
             }
             return None;
         }
 
         let mut signal = self.signal.lock();
         signal.log_restarts += 1;
-        signal.is_pinned = false;
+        signal.is_wal_pinned = false;
         signal.uncopied_bytes = 0;
         self.log_restarted.notify_one();
         drop(signal);
@@ -244,7 +244,7 @@ impl Checkpointer {
     /// Makes a no-op commit, because SQLite truncates the log on the first commit after a restart.
     fn truncate_log(&self, conn: &Connection) {
         let result = conn
-            .pragma_update(None, "journal_size_limit", (self.disk.log_limit() / 2) as i64)
+            .pragma_update(None, "journal_size_limit", (self.disk.wal_limit_bytes() / 2) as i64)
             .and_then(|()| conn.pragma_update(None, "user_version", SCHEMA_VERSION));
         self.on_own_commit(result);
     }
@@ -253,7 +253,8 @@ impl Checkpointer {
     fn vacuum(&self, conn: &Connection) -> bool {
         let result = conn.execute_batch("PRAGMA temp_store = MEMORY; VACUUM");
         let is_damaged = result.as_ref().is_err_and(|error| {
-            is_damage(error) || error.sqlite_error_code() == Some(ErrorCode::ConstraintViolation)
+            indicates_damage(error)
+                || error.sqlite_error_code() == Some(ErrorCode::ConstraintViolation)
         });
         if !is_damaged {
             self.on_own_commit(result);
@@ -270,7 +271,10 @@ impl Checkpointer {
 
     /// Opens a snapshot on a read-write connection. As long as the snapshot is open, the database
     /// file matches it exactly. Returns `None` if other readers prevent a full checkpoint.
-    pub(crate) fn freeze_file(&self, conn: &Connection) -> Option<rusqlite::Result<()>> {
+    pub(crate) fn open_checkpointed_snapshot(
+        &self,
+        conn: &Connection,
+    ) -> Option<rusqlite::Result<()>> {
         let begin = || conn.execute_batch("BEGIN; SELECT count(*) FROM sqlite_schema");
         for _ in 0..SNAPSHOT_ATTEMPTS {
             if let Some(result) = self.between_commits(conn, begin) {

@@ -36,7 +36,7 @@ metrics::table! {
 #[derive(Clone)]
 pub(crate) struct Metrics {
     pub(crate) commit_seconds: Histogram,
-    pub(crate) commit_batch: Histogram,
+    pub(crate) commit_batch_size: Histogram,
     pub(crate) checkpoints: Counter,
     pub(crate) cache_hits: Counter,
     pub(crate) cache_misses: Counter,
@@ -54,7 +54,7 @@ impl Metrics {
     pub(crate) fn new() -> Self {
         Self {
             commit_seconds: metrics::histogram(STORE_COMMIT_SECONDS, &[]),
-            commit_batch: metrics::histogram(STORE_COMMIT_BATCH, &[]),
+            commit_batch_size: metrics::histogram(STORE_COMMIT_BATCH, &[]),
             checkpoints: metrics::counter(STORE_CHECKPOINTS, &[]),
             cache_hits: metrics::counter(STORE_CACHE_HITS, &[]),
             cache_misses: metrics::counter(STORE_CACHE_MISSES, &[]),

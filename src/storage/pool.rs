@@ -23,7 +23,7 @@ use rusqlite::Connection;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::task::TaskTracker;
 
-use super::database::batch_error::is_damage;
+use super::database::batch_error::indicates_damage;
 use super::database::connection::{self, Role};
 use super::database::migrations::MigrationError;
 use super::metrics::{Metrics, read_error};
@@ -217,7 +217,7 @@ async fn run_read(read: PooledRead, conn: Object, status: Arc<StoreStatus>) {
 /// may be a damaged database.
 fn reject(read: PooledRead, error: PoolError, status: &StoreStatus) {
     let error = match error {
-        PoolError::PostCreateHook(HookError::Backend(error)) if is_damage(&error) => {
+        PoolError::PostCreateHook(HookError::Backend(error)) if indicates_damage(&error) => {
             read_error(&status.metrics, error)
         }
         other => StoreError::NoConnection(other.to_string()),

@@ -206,7 +206,7 @@ pub(crate) fn reply_to_read(
     }
 
     match load_newest(source, slot, key, targets) {
-        Ok(record) => reply_with(record, floors, now, slot, part),
+        Ok(record) => build_read_reply(record, floors, now, slot, part),
         Err(ReadError::NoMemory) => ReplicaReply::Refused(Refusal::Overloaded),
         Err(ReadError::Damaged(damage)) => {
             source.metrics.report_damaged_row(slot, key, &damage);
@@ -228,11 +228,11 @@ pub(crate) fn reply_from_cache(
     if hints {
         return None;
     }
-    Some(reply_with(cache.get(key)?, floors, now, slot, part))
+    Some(build_read_reply(cache.get(key)?, floors, now, slot, part))
 }
 
 /// Builds the reply from the record that a read found, if any.
-fn reply_with(
+fn build_read_reply(
     record: Option<Record>,
     floors: &FloorTable,
     now: Hlc,
@@ -339,7 +339,7 @@ pub(crate) fn scan_hints(
             continue;
         };
 
-        let LoadedHint { row, counts_toward_quorum: counted, kept_at_ms } =
+        let LoadedHint { row, counts_toward_quorum: counted, stored_at_ms: kept_at_ms } =
             LoadedHint::from_row(row, &key).map_err(damaged)?;
         match row.intact_row {
             Some(stored) => {

@@ -33,7 +33,7 @@ pub(crate) struct StoreStatus {
     injected_fault: Mutex<Option<DiskFault>>,
     fault_changed: Condvar,
     /// When the running commit is expected to finish, judging by its size.
-    commit_due_at: Mutex<Option<Instant>>,
+    expected_commit_end: Mutex<Option<Instant>>,
     /// Whether other members also store these records, in which case a damaged database is rebuilt
     /// instead of served.
     has_other_replicas: AtomicBool,
@@ -57,7 +57,7 @@ impl StoreStatus {
             is_at_watermark: AtomicBool::new(false),
             injected_fault: Mutex::new(None),
             fault_changed: Condvar::new(),
-            commit_due_at: Mutex::new(None),
+            expected_commit_end: Mutex::new(None),
             has_other_replicas: AtomicBool::new(false),
             damage: OnceLock::new(),
         }
@@ -158,17 +158,17 @@ impl StoreStatus {
     }
 
     pub(crate) fn on_commit_start(&self, bytes: usize) {
-        *self.commit_due_at.lock() = Some(Instant::now() + transfer_time(bytes));
+        *self.expected_commit_end.lock() = Some(Instant::now() + transfer_time(bytes));
     }
 
     pub(crate) fn on_commit_end(&self) {
-        *self.commit_due_at.lock() = None;
+        *self.expected_commit_end.lock() = None;
     }
 
     /// Returns how far the running commit is past its expected finish time, or zero if it is not
     /// late.
     pub(crate) fn commit_delay(&self) -> Duration {
-        self.commit_due_at.lock().map_or(Duration::ZERO, |due| due.elapsed())
+        self.expected_commit_end.lock().map_or(Duration::ZERO, |due| due.elapsed())
     }
 
     pub(crate) fn fault(&self) -> Option<DiskFault> {
@@ -179,7 +179,7 @@ impl StoreStatus {
         let before = std::mem::replace(&mut *self.injected_fault.lock(), fault);
         self.fault_changed.notify_all();
         if before != fault && [before, fault].contains(&Some(DiskFault::Full)) {
-            self.set_watermark(fault == Some(DiskFault::Full));
+            self.set_watermark_reached(fault == Some(DiskFault::Full));
         }
     }
 
@@ -201,7 +201,7 @@ impl StoreStatus {
         self.set_full(&self.is_out_of_space, false);
     }
 
-    pub(crate) fn set_watermark(&self, is_reached: bool) {
+    pub(crate) fn set_watermark_reached(&self, is_reached: bool) {
         let has_changed = self.set_full(&self.is_at_watermark, is_reached);
         if has_changed && !is_reached {
             // Space has been freed, so clear the out-of-space flag too. A successful write would

@@ -339,7 +339,7 @@ impl WriterThread {
     /// Queues one step of removing the redundant values that an older release left in registers.
     /// Returns `None` if there is nothing left to clean up.
     fn queue_cleanup_step(&self) -> Option<OutcomeReceiver> {
-        if !self.engine.has_old_copies() {
+        if !self.engine.has_legacy_register_values() {
             return None;
         }
 
@@ -373,7 +373,7 @@ impl WriterThread {
 
         for _ in 0..jobs.len() {
             let Some(job) = jobs.pop_front() else { break };
-            let is_stored = || self.engine.has_value_of(&job.mutation);
+            let is_stored = || self.engine.is_value_already_stored(&job.mutation);
             if allowance.is_prefix_full(&job.mutation, job.kind, &self.watermarks) && !is_stored() {
                 if job.kind != CallKind::Client {
                     self.status.metrics.rejected_repairs.increment(1);
@@ -394,7 +394,7 @@ impl WriterThread {
         receivers: impl ExactSizeIterator<Item = MutationReplyTo>,
     ) {
         if let Some(error) = self.status.failure() {
-            return reject_all(receivers, Refusal::NotWriting, &error);
+            return reject_all(receivers, Refusal::WritesStopped, &error);
         }
 
         let now = self.status.now();
@@ -412,7 +412,7 @@ impl WriterThread {
             Err(error) => return self.fail_batch(error, receivers),
         };
         self.status.metrics.commit_seconds.record(started_at.elapsed());
-        self.status.metrics.commit_batch.record(receivers.len() as f64);
+        self.status.metrics.commit_batch_size.record(receivers.len() as f64);
 
         // Publish the new disk mark before replying, so that the next message to a peer includes
         // it. Peers use the mark to detect a disk rollback.
@@ -437,7 +437,7 @@ impl WriterThread {
             }
             BatchError::DiskFullInCommit => {
                 self.status.on_disk_full();
-                report_all_lost(receivers, &StoreError::DiskFull);
+                send_unknown_outcome_to_all(receivers, &StoreError::DiskFull);
             }
             BatchError::Busy => {
                 log::warn!(
@@ -448,7 +448,7 @@ impl WriterThread {
             }
             BatchError::Failed(reason) => {
                 let error = self.status.fail(reason);
-                report_all_lost(receivers, &error);
+                send_unknown_outcome_to_all(receivers, &error);
             }
         }
     }
@@ -464,7 +464,10 @@ fn reject_all(
     }
 }
 
-fn report_all_lost(receivers: impl Iterator<Item = MutationReplyTo>, error: &StoreError) {
+fn send_unknown_outcome_to_all(
+    receivers: impl Iterator<Item = MutationReplyTo>,
+    error: &StoreError,
+) {
     for receiver in receivers {
         receiver.send_unknown_outcome(error);
     }
@@ -525,7 +528,7 @@ pub(crate) fn dropped_row_count(outcome: StoreFuture<MutationOutcome>) -> StoreF
 
 #[cfg(test)]
 mod tests {
-    use a3_types::{Content, Hlc, Key, Record, Token, Version, Writer as WriterNum};
+    use a3_types::{Content, Hlc, Key, Record, Token, Version, WriterId};
 
     use super::*;
     use crate::tests::rare::topology;
@@ -543,7 +546,7 @@ mod tests {
         let key = Key::new("k").unwrap();
         let record = Record::new(
             &key,
-            Version::plain(Hlc(1), WriterNum(1)),
+            Version::plain(Hlc(1), WriterId(1)),
             Hlc(1),
             Content::value(vec![0; bytes]),
         );

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use a3_ports::{CommitObserver as _, DiskChange, DiskChangeReason};
-use a3_types::{Content, Hlc, Key, NodeNum, Record, Version, Writer};
+use a3_types::{Content, Hlc, Key, NodeNum, Record, Version, WriterId};
 
 use crate::observation::{GapReason, MessageLoss, Observation, Reaction, Subject, SubjectId};
 use crate::recording::history::{HISTORY_BYTES_MAX, KeyHistories, LogEntry};
@@ -20,7 +20,7 @@ fn key() -> Key {
 }
 
 fn version(number: u64) -> Version {
-    Version::plain(Hlc(number), Writer(1))
+    Version::plain(Hlc(number), WriterId(1))
 }
 
 fn change(number: u64, value: &[u8]) -> [DiskChange; 1] {

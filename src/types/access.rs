@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::id::ClusterId;
-use super::limits::{ACCESS_NAME_BYTES_MAX, ACCESS_PREFIXES_MAX, KEY_BYTES_MAX};
+use super::limits::{ACCESS_PREFIXES_MAX, ACCESS_TOKEN_NAME_BYTES_MAX, KEY_BYTES_MAX};
 
 /// The length of a token ID, in hexadecimal digits.
 const ID_DIGITS: usize = 12;
@@ -19,9 +19,9 @@ const CLI_TOKEN_LIFETIME_S: u64 = 7 * 24 * 3600;
 /// The unique ID of an access token, used to revoke it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct AccessId(pub String);
+pub struct AccessTokenId(pub String);
 
-impl AccessId {
+impl AccessTokenId {
     /// Creates an ID from 48 random bits.
     pub fn from_random(random: Uuid) -> Self {
         Self(random.simple().to_string()[..ID_DIGITS].to_owned())
@@ -38,7 +38,7 @@ impl AccessId {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct AccessToken {
     #[serde(rename = "jti")]
-    pub id: AccessId,
+    pub id: AccessTokenId,
     /// A human-readable name, which need not be unique.
     #[serde(rename = "sub")]
     pub name: String,
@@ -55,7 +55,7 @@ pub struct AccessToken {
     pub cluster: Option<ClusterId>,
     /// The token that created this one, or `None` if the CLI created it using the CA.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub creator: Option<AccessId>,
+    pub creator: Option<AccessTokenId>,
     #[serde(flatten)]
     pub grants: Grants,
 }
@@ -99,7 +99,7 @@ impl AccessToken {
 
     /// Creates the token that the CLI signs for itself with the CA. It is never saved or printed,
     /// so it needs no revocation and works even on a node that lacks the revocation list.
-    pub fn for_cli(id: AccessId, now_s: u64) -> Self {
+    pub fn for_cli(id: AccessTokenId, now_s: u64) -> Self {
         Self {
             id,
             name: CLI_TOKEN_NAME.to_owned(),
@@ -124,8 +124,8 @@ impl AccessToken {
     /// Returns a message for the user who is creating the token.
     pub fn check(&self) -> Result<(), String> {
         let Self { name, grants, .. } = self;
-        if name.is_empty() || name.len() > ACCESS_NAME_BYTES_MAX {
-            return Err(format!("the name must be 1 to {ACCESS_NAME_BYTES_MAX} bytes long"));
+        if name.is_empty() || name.len() > ACCESS_TOKEN_NAME_BYTES_MAX {
+            return Err(format!("the name must be 1 to {ACCESS_TOKEN_NAME_BYTES_MAX} bytes long"));
         }
 
         if grants.read.len() + grants.write.len() > ACCESS_PREFIXES_MAX {

@@ -13,7 +13,7 @@ pub enum EntityTags {
 }
 
 impl EntityTags {
-    fn match_record(&self, current: Option<&Record>) -> bool {
+    fn matches_record(&self, current: Option<&Record>) -> bool {
         current.is_some_and(|record| match self {
             EntityTags::Any => true,
             EntityTags::Of(versions) => versions.contains(&record.version),
@@ -62,24 +62,25 @@ impl Condition {
     /// has no modification time, so it satisfies any `if_unmodified_since`.
     pub fn is_met_by(&self, current: Option<&Record>) -> bool {
         let is_unchanged = match (&self.if_match, self.if_unmodified_since) {
-            (Some(tags), _) => tags.match_record(current),
+            (Some(tags), _) => tags.matches_record(current),
             (None, Some(since)) => current.is_none_or(|record| {
                 record.written.ms() / 1000 <= since || record.written <= self.timestamp_then
             }),
             (None, None) => true,
         };
 
-        is_unchanged && !self.if_none_match.as_ref().is_some_and(|tags| tags.match_record(current))
+        is_unchanged
+            && !self.if_none_match.as_ref().is_some_and(|tags| tags.matches_record(current))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Content, Key, Writer};
+    use crate::{Content, Key, WriterId};
 
     fn record(hlc: u64) -> Record {
-        let version = Version::plain(Hlc::from_ms(hlc), Writer(1));
+        let version = Version::plain(Hlc::from_ms(hlc), WriterId(1));
         Record::new(&Key::new("k").unwrap(), version, version.hlc, Content::value("v"))
     }
 

@@ -10,28 +10,29 @@ use xxhash_rust::xxh3::Xxh3Default;
 use crate::memory::MemoryPlan;
 use crate::trace::TraceStepKind;
 use crate::{
-    AccessId, AccessToken, Addition, Ballot, ClusterId, Condition, Content, CopyOrder, Edit,
-    Features, HashSum, HealthReport, Hlc, IdempotencyHistory, IdempotencyId, Identity, InfoVersion,
-    Key, KeyChange, Leaf, LeafEntry, LeafSet, Level, NewContent, NodeInfo, PrefixRules, Record,
-    RecordInfo, RecordSummary, ReplicaResult, ReplyError, ResultId, Slot, SlotFloor, Span, Token,
-    TokenSeed, Topology, Ttl, Version,
+    AccessToken, AccessTokenId, Addition, Ballot, ClusterId, Condition, Content, CopyOrder,
+    Degradation, Edit, FeatureLevel, HashSum, HealthReport, Hlc, IdempotencyHistory, IdempotencyId,
+    IdempotencyRecord, Identity, InfoVersion, Key, KeyChange, Leaf, LeafEntry, LeafSet, Level,
+    NewContent, NodeInfo, NodeNum, PeerRoundTrip, PrefixRules, Record, RecordInfo, RecordSummary,
+    Refusal, ReplicaResult, ReplyError, ResultId, Slot, SlotFloor, Span, Token, TokenSeed,
+    Topology, Ttl, Verdict, Version,
 };
 
 #[doc(hidden)]
-impl AccessId {
-    pub fn of(random: Uuid) -> Self {
-        Self::from_random(random)
-    }
-}
-
-#[doc(hidden)]
 impl AccessToken {
-    pub fn of_command(id: AccessId, now_s: u64) -> Self {
+    pub fn of_command(id: AccessTokenId, now_s: u64) -> Self {
         Self::for_cli(id, now_s)
     }
 
     pub fn is_of_command(&self) -> bool {
         self.is_cli_token()
+    }
+}
+
+#[doc(hidden)]
+impl AccessTokenId {
+    pub fn of(random: Uuid) -> Self {
+        Self::from_random(random)
     }
 }
 
@@ -72,6 +73,13 @@ impl Condition {
 }
 
 #[doc(hidden)]
+impl Degradation {
+    pub const Unreached: Self = Self::UnreachableFromPeers;
+
+    pub const FewDescriptors: Self = Self::LowOnFileDescriptors;
+}
+
+#[doc(hidden)]
 impl Edit {
     pub fn or_ttl(self, default: Option<Ttl>) -> Self {
         self.with_default_ttl(default)
@@ -83,7 +91,7 @@ impl Edit {
 }
 
 #[doc(hidden)]
-impl Features {
+impl FeatureLevel {
     pub const RESULTS_BY_TIME: Self = Self::TIMED_RESULT_RETENTION;
 
     pub const PURGE_WHILE_AHEAD: Self = Self::PURGE_WITH_CLOCK_AHEAD;
@@ -103,12 +111,20 @@ impl HealthReport {
     pub fn differs_much(&self, other: &Self) -> bool {
         self.differs_significantly(other)
     }
+
+    pub fn distance(&self, node: NodeNum) -> PeerRoundTrip {
+        self.round_trip_to(node)
+    }
 }
 
 #[doc(hidden)]
 impl IdempotencyHistory {
     pub fn needed_at(&self, now: Hlc) -> Self {
         self.unexpired_at(now)
+    }
+
+    pub fn overflow(&self) -> &[IdempotencyRecord] {
+        self.overflow_entries()
     }
 }
 
@@ -264,6 +280,10 @@ impl RecordInfo {
     pub fn of(record: &Record, with_value: bool) -> Self {
         Self::from_record(record, with_value)
     }
+
+    pub fn lacks_huge_value(&self) -> bool {
+        self.is_huge_value_omitted()
+    }
 }
 
 #[doc(hidden)]
@@ -275,6 +295,11 @@ impl RecordSummary {
     pub fn order(&self) -> CopyOrder {
         self.copy_order()
     }
+}
+
+#[doc(hidden)]
+impl Refusal {
+    pub const NotWriting: Self = Self::WritesStopped;
 }
 
 #[doc(hidden)]
@@ -339,6 +364,10 @@ impl Topology {
     pub fn change_text(&self) -> Option<String> {
         self.describe_pending_change()
     }
+
+    pub fn transient_member(&self) -> Option<NodeNum> {
+        self.joining_or_leaving_member()
+    }
 }
 
 #[doc(hidden)]
@@ -346,6 +375,15 @@ impl TraceStepKind {
     pub fn named(name: &str) -> Self {
         Self::from_name(name)
     }
+
+    pub const Silence: Self = Self::NoReply;
+}
+
+#[doc(hidden)]
+impl Verdict {
+    pub const Exhausted: Self = Self::VersionsExhausted;
+
+    pub const KeyReused: Self = Self::IdempotencyKeyReused;
 }
 
 #[doc(hidden)]

@@ -100,7 +100,7 @@ uuid_id! {
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 #[serde(transparent)]
-pub struct Writer(pub u32);
+pub struct WriterId(pub u32);
 
 /// The version number of the topology, which increases with every change.
 #[derive(

@@ -25,10 +25,10 @@ pub mod units;
 mod version;
 mod write;
 
-pub use access::{AccessId, AccessToken, Grants};
+pub use access::{AccessToken, AccessTokenId, Grants};
 pub use backup::{BackupMetadata, BackupRows};
 pub use condition::{Condition, EntityTags};
-pub use id::{ClusterId, Epoch, InstanceId, NodeNum, OpId, Writer};
+pub use id::{ClusterId, Epoch, InstanceId, NodeNum, OpId, WriterId};
 pub use identity::{Identity, Renewal};
 pub use key::{Key, KeyError, Slot, Token, TokenSeed};
 pub use level::{Level, LevelParseError, majority};
@@ -36,11 +36,11 @@ pub use messages::changes::{
     ChangeKind, ChangesPage, ChangesRequest, KeyChange, LogPosition, WatchFilter,
 };
 pub use messages::hashtree::{Digest, HashSum, Leaf, LeafEntry, LeafSet, SlotSet, Span};
-pub use messages::health::{Degradation, DiskFault, HealthReport, PeerDistance, Vitals};
+pub use messages::health::{Degradation, DiskFault, HealthReport, PeerRoundTrip, StorageHealth};
 pub use messages::peer::{
-    Agreement, Announcement, CatchUpStatus, ChunkHashes, ChunkState, CompareDepth, DiskReport,
-    InfoVersion, LeafComparison, LeafDifference, NodeInfo, NodeState, PairConvergence, PeerReply,
-    PeerRequest, SlotEntry,
+    Announcement, CatchUpStatus, ChunkHashes, ChunkState, CompareDepth, DiskReport, InfoVersion,
+    LeafComparison, LeafDifference, NodeInfo, NodeState, PairConvergence, PeerReply, PeerRequest,
+    SlotEntry, SyncStatus,
 };
 pub use messages::proposal::{Proposal, Verdict};
 pub use messages::purge::{
@@ -58,7 +58,7 @@ pub use messages::replica::{
 pub use messages::scan::{RecordInfo, ScanEntry, ScanPage, ScanRequest};
 pub use prefix_rules::PrefixRules;
 pub use record::{Content, ContentType, ContentTypeError, CopyOrder, Record};
-pub use topology::features::Features;
+pub use topology::features::FeatureLevel;
 pub use topology::{
     DataLoss, Member, PendingChange, Topology, TopologyChange, TopologyError, Vote,
 };
@@ -70,4 +70,8 @@ pub use write::{Edit, NewContent, Ttl};
 
 // Former names, kept for compatibility.
 #[doc(hidden)]
-pub use {BackupMetadata as BackupAbout, Degradation as Sickness};
+pub use {
+    AccessTokenId as AccessId, BackupMetadata as BackupAbout, Degradation as Sickness,
+    FeatureLevel as Features, PeerRoundTrip as PeerDistance, StorageHealth as Vitals,
+    SyncStatus as Agreement, WriterId as Writer,
+};

@@ -26,14 +26,14 @@ pub const MEMBERS_MAX: usize = 256;
 /// Maximum number of copies of a key.
 pub const REPLICATION_FACTOR_MAX: usize = 16;
 /// Longest name of an access token, in bytes.
-pub const ACCESS_NAME_BYTES_MAX: usize = 64;
+pub const ACCESS_TOKEN_NAME_BYTES_MAX: usize = 64;
 /// Maximum number of prefixes per access token.
 pub const ACCESS_PREFIXES_MAX: usize = 32;
 /// Maximum number of unrevoked access tokens in a cluster.
 pub const ACCESS_TOKENS_MAX: usize = 1_000;
 /// Maximum number of listed access tokens, including revoked ones. It applies separately to tokens
 /// with and without an expiry time.
-pub const ACCESS_LIST_MAX: usize = 50_000;
+pub const ACCESS_LIST_ENTRIES_MAX: usize = 50_000;
 /// Longest zone name, in bytes.
 pub const ZONE_BYTES_MAX: usize = 64;
 /// Longest published address (`host:port`), in bytes.
@@ -52,7 +52,7 @@ pub const REGISTER_RESULTS_MAX: usize = RECENT_RESULTS_MAX + 4 * PROPOSALS_PER_B
 /// with an `Idempotency-Key` are rejected.
 pub const STORED_RESULTS_MAX: u64 = 10_000_000;
 /// Maximum number of stored results of idempotent writes in one page of a slot transfer.
-pub const RESULTS_PAGE_MAX: usize = 4096;
+pub const RESULTS_PER_PAGE_MAX: usize = 4096;
 /// Maximum number of conditional writes that can be batched into one Paxos ballot.
 pub const PROPOSALS_PER_BALLOT_MAX: usize = 64;
 /// Longest `Idempotency-Key`, in bytes.
@@ -102,18 +102,21 @@ pub const LISTING_ROWS_MAX: usize = 10_000;
 /// Approximate maximum size of a listing page, in bytes. A single value may be larger.
 pub const LISTING_BYTES_MAX: usize = 1024 * 1024;
 /// Maximum number of changes per `Changes` reply.
-pub const CHANGES_PAGE_MAX: usize = 500;
+pub const CHANGES_PER_PAGE_MAX: usize = 500;
 /// Approximate maximum total size of the keys in a `Changes` reply, in bytes.
-pub const CHANGES_BYTES_MAX: usize = 64 * 1024;
+pub const CHANGES_PAGE_BYTES_MAX: usize = 64 * 1024;
 /// Longest time that a replica may wait before it replies to `Changes`, in milliseconds.
 pub const CHANGES_WAIT_MS_MAX: u32 = 10_000;
 
 // Former names, kept for compatibility.
 #[doc(hidden)]
 pub use {
+    ACCESS_LIST_ENTRIES_MAX as ACCESS_LIST_MAX,
+    ACCESS_TOKEN_NAME_BYTES_MAX as ACCESS_NAME_BYTES_MAX,
+    CHANGES_PAGE_BYTES_MAX as CHANGES_BYTES_MAX, CHANGES_PER_PAGE_MAX as CHANGES_PAGE_MAX,
     DIFFERING_KEYS_BYTES_MAX as NAMES_BYTES_MAX, DIFFERING_KEYS_MAX as NAMES_MAX,
     FETCH_RANGE_ENTRIES_MAX as EXCHANGE_ENTRIES_MAX, RECENT_RESULTS_MAX as LAST_RESULTS,
-    RESULT_RETENTION_MS as RESULTS_KEPT_MS,
+    RESULT_RETENTION_MS as RESULTS_KEPT_MS, RESULTS_PER_PAGE_MAX as RESULTS_PAGE_MAX,
 };
 
 #[cfg(test)]
@@ -153,9 +156,9 @@ mod tests {
             format!(
                 "| access tokens | {} valid tokens. Counting revoked tokens too, {} that have a `ttl`",
                 thousands(ACCESS_TOKENS_MAX),
-                thousands(ACCESS_LIST_MAX)
+                thousands(ACCESS_LIST_ENTRIES_MAX)
             ),
-            format!("1 to {ACCESS_NAME_BYTES_MAX} bytes, and {ACCESS_PREFIXES_MAX} prefixes"),
+            format!("1 to {ACCESS_TOKEN_NAME_BYTES_MAX} bytes, and {ACCESS_PREFIXES_MAX} prefixes"),
             format!("| zone's name | 1 to {ZONE_BYTES_MAX} bytes |"),
         ] {
             assert!(page.contains(&row), "{row}");

@@ -224,14 +224,14 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::Writer;
+    use crate::WriterId;
 
     fn key(text: &str) -> Key {
         Key::new(text.to_owned()).unwrap()
     }
 
     fn version(hlc: u64) -> Version {
-        Version::plain(Hlc(hlc), Writer(1))
+        Version::plain(Hlc(hlc), WriterId(1))
     }
 
     #[test]

@@ -26,7 +26,7 @@ pub fn escaped_bytes_max(bytes: usize) -> usize {
 
 /// Returns the bytes as text if they are UTF-8 and, once escaped, not much longer than base64.
 /// `cost` gives the escaped length of a byte.
-pub fn as_text(bytes: &[u8], cost: impl Fn(u8) -> usize) -> Option<&str> {
+pub fn as_text_if_compact(bytes: &[u8], cost: impl Fn(u8) -> usize) -> Option<&str> {
     let text = std::str::from_utf8(bytes).ok()?;
     let length: usize = bytes.iter().map(|byte| cost(*byte)).sum();
     (length <= escaped_bytes_max(bytes.len())).then_some(text)
@@ -36,15 +36,16 @@ pub fn as_text(bytes: &[u8], cost: impl Fn(u8) -> usize) -> Option<&str> {
 /// it is not UTF-8, or if it is huge and escaping would more than double its length.
 pub fn json_text(value: &[u8]) -> Option<&str> {
     let text = std::str::from_utf8(value).ok()?;
-    (text.len() < HUGE_VALUE_BYTES_MIN || json_bytes(text) <= 2 * text.len()).then_some(text)
+    (text.len() < HUGE_VALUE_BYTES_MIN || json_escaped_text_len(text) <= 2 * text.len())
+        .then_some(text)
 }
 
 /// Returns the maximum size of a value in a JSON document, as [`json_text`] or base64.
 pub fn json_bytes_max(value: &[u8]) -> usize {
-    json_text(value).map_or(0, json_bytes).max(value.len().div_ceil(3) * 4)
+    json_text(value).map_or(0, json_escaped_text_len).max(value.len().div_ceil(3) * 4)
 }
 
-fn json_bytes(text: &str) -> usize {
+fn json_escaped_text_len(text: &str) -> usize {
     text.bytes().map(json_escaped_len).sum()
 }
 
@@ -59,7 +60,7 @@ pub fn json_escaped_len(byte: u8) -> usize {
 
 // Former names, kept for compatibility.
 #[doc(hidden)]
-pub use {json_escaped_len as json_cost, pluralize as counted};
+pub use {as_text_if_compact as as_text, json_escaped_len as json_cost, pluralize as counted};
 
 #[cfg(test)]
 mod tests {
@@ -78,7 +79,7 @@ mod tests {
             (&[b'x'; 1_000_000], true),
         ] {
             assert_eq!(
-                as_text(bytes, json_escaped_len).is_some(),
+                as_text_if_compact(bytes, json_escaped_len).is_some(),
                 text,
                 "{} of {:?}",
                 bytes.len(),

@@ -55,7 +55,7 @@ pub enum TraceStepKind {
     /// The node sends no request to the peer.
     Skip,
     /// The peer does not reply.
-    Silence,
+    NoReply,
     /// The node records a local decision.
     Note,
     /// The client gets its response.
@@ -68,7 +68,7 @@ impl TraceStepKind {
             Self::Send => "send",
             Self::Reply => "reply",
             Self::Skip => "skip",
-            Self::Silence => "silence",
+            Self::NoReply => "silence",
             Self::Note => "note",
             Self::Response => "response",
         }
@@ -77,7 +77,7 @@ impl TraceStepKind {
     /// Parses a kind. Unknown kinds, which a later release may send, become notes.
     pub fn from_name(name: &str) -> Self {
         let mut kinds =
-            [Self::Send, Self::Reply, Self::Skip, Self::Silence, Self::Response].into_iter();
+            [Self::Send, Self::Reply, Self::Skip, Self::NoReply, Self::Response].into_iter();
         kinds.find(|kind| kind.as_str() == name).unwrap_or(Self::Note)
     }
 }

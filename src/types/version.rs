@@ -21,7 +21,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use super::id::{ClusterId, Writer};
+use super::id::{ClusterId, WriterId};
 
 /// An HLC timestamp: 48 bits of Unix time in milliseconds, followed by a 16-bit counter.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -87,14 +87,14 @@ impl HybridClock {
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Version {
     pub hlc: Hlc,
-    pub writer: Writer,
+    pub writer: WriterId,
     /// Counts the conditional writes since the last unconditional one, in steps of two. An odd
     /// value marks an expiry tombstone.
     pub rmw: u32,
 }
 
 impl Version {
-    pub fn plain(hlc: Hlc, writer: Writer) -> Self {
+    pub fn plain(hlc: Hlc, writer: WriterId) -> Self {
         Self { hlc, writer, rmw: 0 }
     }
 
@@ -103,7 +103,7 @@ impl Version {
     /// time, so that an ETag from an old cluster cannot match a key in a newer one, and versions
     /// keep increasing when a cluster is recreated.
     pub fn base_for_cluster(cluster: ClusterId) -> Self {
-        Self::plain(Hlc::ZERO, Writer(cluster.created_at_s()))
+        Self::plain(Hlc::ZERO, WriterId(cluster.created_at_s()))
     }
 
     /// Returns the version for a conditional write that follows this one, by raising `rmw` to the
@@ -116,7 +116,7 @@ impl Version {
     pub fn next_conditional(&self) -> Option<Version> {
         match (self.rmw | 1).checked_add(1) {
             Some(rmw) => Some(Self { rmw, ..*self }),
-            None => Some(Self { writer: Writer(self.writer.0.checked_add(1)?), rmw: 2, ..*self }),
+            None => Some(Self { writer: WriterId(self.writer.0.checked_add(1)?), rmw: 2, ..*self }),
         }
     }
 
@@ -178,7 +178,7 @@ impl FromStr for Version {
             let mut parts = text.split('-');
             let version = Version {
                 hlc: Hlc(u64::from_str_radix(parts.next()?, 16).ok()?),
-                writer: Writer(u32::from_str_radix(parts.next()?, 16).ok()?),
+                writer: WriterId(u32::from_str_radix(parts.next()?, 16).ok()?),
                 rmw: u32::from_str_radix(parts.next()?, 16).ok()?,
             };
             parts.next().is_none().then_some(version)
@@ -194,13 +194,13 @@ impl FromStr for Version {
 )]
 pub struct Ballot {
     pub hlc: Hlc,
-    pub writer: Writer,
+    pub writer: WriterId,
 }
 
 impl Ballot {
     /// Returns the greatest possible ballot with the timestamp `up_to`.
     pub fn highest_at(up_to: Hlc) -> Self {
-        Self { hlc: up_to, writer: Writer(u32::MAX) }
+        Self { hlc: up_to, writer: WriterId(u32::MAX) }
     }
 }
 
@@ -211,7 +211,7 @@ mod tests {
 
     #[test]
     fn versions_order_by_clock_then_writer_then_conditional_count() {
-        let v = |h, w, r| Version { hlc: Hlc(h), writer: Writer(w), rmw: r };
+        let v = |h, w, r| Version { hlc: Hlc(h), writer: WriterId(w), rmw: r };
         let sorted = [v(1, 1, 0), v(1, 1, 1), v(1, 1, 2), v(1, 2, 0), v(2, 1, 0)];
         assert!(sorted.is_sorted_by(|a, b| a < b));
     }
@@ -224,7 +224,7 @@ mod tests {
 
     #[test]
     fn count_carries_into_the_writer() {
-        let v = |writer, rmw| Version { hlc: Hlc(5), writer: Writer(writer), rmw };
+        let v = |writer, rmw| Version { hlc: Hlc(5), writer: WriterId(writer), rmw };
         for last in [u32::MAX - 1, u32::MAX] {
             assert_eq!(v(1, last).next_conditional(), Some(v(2, 2)));
             assert_eq!(v(u32::MAX, last).next_conditional(), None);
@@ -243,7 +243,7 @@ mod tests {
 
         assert_eq!(earlier.to_string(), "0000000000000000-6553f100-2");
         assert!(earlier.expiry().next_conditional().unwrap() < later);
-        assert!(later < Version::plain(Hlc(1), Writer(0)));
+        assert!(later < Version::plain(Hlc(1), WriterId(0)));
         assert_eq!(
             Version::base_for_cluster(ClusterId(uuid::Uuid::nil())),
             Version::default(),
@@ -269,7 +269,7 @@ mod tests {
     #[test]
     fn version_must_fit_the_time_of_its_write() {
         let fits = |hlc, writer, rmw, written| {
-            Version { hlc: Hlc(hlc), writer: Writer(writer), rmw }.is_plausible_at(Hlc(written))
+            Version { hlc: Hlc(hlc), writer: WriterId(writer), rmw }.is_plausible_at(Hlc(written))
         };
 
         assert!(fits(5, 1, 0, 5), "after a plain write");
@@ -289,7 +289,7 @@ mod tests {
     proptest! {
         #[test]
         fn version_round_trips_as_text(h: u64, w: u32, r: u32) {
-            let v = Version { hlc: Hlc(h), writer: Writer(w), rmw: r };
+            let v = Version { hlc: Hlc(h), writer: WriterId(w), rmw: r };
             prop_assert_eq!(v.to_string().parse(), Ok(v));
         }
 

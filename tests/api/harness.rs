@@ -12,7 +12,7 @@ use a3_node::{Node, Ports};
 use a3_ports::{Announcement, Clock as _, Entropy, NodeStateStore as _, PeerHandler, Spawn};
 use a3_protocol::topology::bootstrap::first_topology;
 use a3_storage::{SqliteStore, SyncMode};
-use a3_types::{ClusterId, Features, NodeNum};
+use a3_types::{ClusterId, FeatureLevel, NodeNum};
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
@@ -127,7 +127,7 @@ impl Cluster {
             http_address: config.http.clone(),
             cluster_size: config.size,
             rf: self.setup.rf,
-            features: Features::SUPPORTED,
+            features: FeatureLevel::SUPPORTED,
         };
         let members: Vec<_> = self.configs.iter().zip(stores).map(announce).collect();
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use a3::security::{ClusterCa, TokenSigner};
-use a3_types::{AccessId, AccessToken, Grants};
+use a3_types::{AccessToken, AccessTokenId, Grants};
 use http_body_util::BodyExt as _;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom as _;
@@ -28,7 +28,7 @@ pub(crate) fn new_signer() -> TokenSigner {
 }
 
 pub(crate) fn token(name: &str, grants: Grants) -> AccessToken {
-    let id = AccessId(name.to_owned());
+    let id = AccessTokenId(name.to_owned());
     let name = name.to_owned();
     let cluster = Some(AccessToken::ANY_CLUSTER);
     AccessToken { id, name, created: 0, expires: None, cluster, creator: None, grants }

@@ -13,7 +13,7 @@ use a3_protocol::topology::ring::Placement;
 use a3_types::{
     Addition, Ballot, Condition, Content, Edit, EntityTags, Hlc, IdempotencyId, Key, Level,
     NewContent, NodeNum, OpId, Proposal, Record, ReplicaRequest, ReplicaResult, Update,
-    UpdateError, Verdict, Version, Writer, read_counter,
+    UpdateError, Verdict, Version, WriterId, read_counter,
 };
 use uuid::Uuid;
 
@@ -235,11 +235,11 @@ impl Client {
         };
         self.ballots_left -= 1;
 
-        let mut new = || Ballot { hlc: tick(clock), writer: Writer(self.me.into()) };
+        let mut new = || Ballot { hlc: tick(clock), writer: WriterId(self.me.into()) };
         let reachable = |_| Reachability::Reachable;
         let first = new();
         let step = match self.unused_ballot.take() {
-            Some(kept) => machine.prepare_reusing(kept, first, &reachable),
+            Some(kept) => machine.prepare_with_reused_ballot(kept, first, &reachable),
             None => machine.prepare(first, new(), &reachable),
         };
         self.step(machine, step)
@@ -262,7 +262,7 @@ impl Client {
                 self.step(machine, step)
             }
             Phase::Committing(machine, mut write) => {
-                write.on_write(from, &reply, &|_| Reachability::Reachable);
+                write.on_write_reply(from, &reply, &|_| Reachability::Reachable);
                 self.commit(machine, write)
             }
             Phase::Reading(mut machine, op) => {
@@ -272,7 +272,7 @@ impl Client {
                 self.continue_read(clock)
             }
             Phase::Writing(mut machine, outcome) => {
-                machine.on_write(from, &reply, &|_| Reachability::Reachable);
+                machine.on_write_reply(from, &reply, &|_| Reachability::Reachable);
                 self.continue_write(machine, outcome)
             }
             Phase::Idle | Phase::Pausing(_) => panic!("received a reply without a request"),
@@ -283,7 +283,7 @@ impl Client {
     pub(crate) fn time_out(&mut self, clock: &mut Hlc) -> StepResult {
         if let Phase::Reading(machine, _) = &mut self.phase {
             let silent: Vec<_> = self.in_flight.iter().map(|(n, _)| *n).collect();
-            let requests = machine.on_silence(&silent, &|_| Reachability::Reachable);
+            let requests = machine.on_replica_timeout(&silent, &|_| Reachability::Reachable);
             self.read(&requests);
             return self.continue_read(clock);
         }
@@ -369,7 +369,7 @@ impl Client {
             }
         };
 
-        let step = machine.on_written(written);
+        let step = machine.on_write_result(written);
         self.step(machine, step)
     }
 
@@ -395,7 +395,7 @@ impl Client {
         match (op, machine.state()) {
             (_, QuorumState::Failed) => StepResult::Unknown,
             (Op::Write(value), _) => {
-                let version = Version::plain(tick(clock), Writer(self.me.into()));
+                let version = Version::plain(tick(clock), WriterId(self.me.into()));
                 assert!(
                     machine.record().is_none_or(|r| r.version < version),
                     "the clock observes what it reads"
@@ -470,9 +470,9 @@ impl Client {
                 Outcome::Failed(value_of(current.as_ref()))
             }
             Verdict::FailedBefore { .. } => Outcome::FailedBefore,
-            Verdict::KeyReused
+            Verdict::IdempotencyKeyReused
             | Verdict::Conflict
-            | Verdict::Exhausted
+            | Verdict::VersionsExhausted
             | Verdict::Unavailable { .. } => Outcome::NotApplied,
             Verdict::Unknown { .. } => return None,
         })

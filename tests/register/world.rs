@@ -18,7 +18,7 @@ use a3_protocol::replica::{WriteRule, decide_write};
 use a3_protocol::topology::ring::Placement;
 use a3_types::{
     Ballot, Floor, Hlc, NodeNum, Promise, ReadPart, Record, RecordSummary, Register, ReplicaReply,
-    ReplicaRequest, Version, Writer, majority,
+    ReplicaRequest, Version, WriterId, majority,
 };
 use stateright::semantics::{ConsistencyTester, LinearizabilityTester};
 use stateright::{Model, Property};
@@ -239,7 +239,7 @@ impl World {
     }
 
     pub(crate) fn initial_state(&self) -> State {
-        let version = Version::plain(Hlc(1), Writer(99));
+        let version = Version::plain(Hlc(1), WriterId(99));
         let row = self.initial_value.map(|v| record(version, Some(v)));
         let replicas = vec![Replica { row, ..Replica::default() }; REPLICAS.into()];
 

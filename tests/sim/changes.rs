@@ -10,7 +10,7 @@ use std::time::Duration;
 use a3_node::Node;
 use a3_ports::Entropy;
 use a3_protocol::topology::change::{TopologyRequest, begin};
-use a3_types::{Announcement, Features, InstanceId, NodeNum, Slot, Topology};
+use a3_types::{Announcement, FeatureLevel, InstanceId, NodeNum, Slot, Topology};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::healing::is_serving;
@@ -49,7 +49,7 @@ pub(crate) fn moving_slots(seed: u64, topology: &Topology) -> BTreeSet<Slot> {
         http_address: String::new(),
         cluster_size: 1,
         rf: topology.rf,
-        features: Features::SUPPORTED,
+        features: FeatureLevel::SUPPORTED,
     };
 
     let after = (spare_count(seed) > 0)

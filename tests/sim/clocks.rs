@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use a3_ports::{Entropy, Spawn};
-use a3_protocol::faults::FaultName;
+use a3_protocol::faults::FaultDescription;
 use a3_types::{Level, Ttl};
 use futures_util::FutureExt;
 use parking_lot::Mutex;
@@ -114,7 +114,7 @@ fn skew_clocks(
     for machine in skewed.iter().map(|index| &world.machines[*index]) {
         world.trace.log(format_args!(
             "{}, relative to its previous offset",
-            FaultName::Clock(machine.socket, by_ms)
+            FaultDescription::Clock(machine.socket, by_ms)
         ));
         machine.clock.step(by_ms);
     }

@@ -102,7 +102,7 @@ pub(crate) async fn run(world: &Arc<World>, clocks_corrected_at: Instant) -> Ver
     if fault == Fault::Firewall {
         sleep_until(started_at + 2 * DETECTION_TIMEOUT).await;
         let health = health_at(world, victim)?;
-        if !health.picture.has_degradation(machine.number, Degradation::Unreached)
+        if !health.picture.has_degradation(machine.number, Degradation::UnreachableFromPeers)
             || !health.members_down.is_empty()
         {
             return Err(format!("a node behind a firewall blames the others: {health:?}"));

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use a3_ports::{Entropy, Spawn};
-use a3_protocol::faults::FaultName;
+use a3_protocol::faults::FaultDescription;
 use futures_util::FutureExt;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
@@ -157,7 +157,7 @@ async fn inject(world: Arc<World>, fault: Fault, index: usize, ends_at: Instant,
             let by_ms = (random_bits % 6_000) as i64 - 3_000;
             trace.log(format_args!(
                 "{}, relative to its previous offset",
-                FaultName::Clock(socket, by_ms)
+                FaultDescription::Clock(socket, by_ms)
             ));
             machine.clock.step(by_ms);
         }
@@ -178,7 +178,7 @@ async fn inject(world: Arc<World>, fault: Fault, index: usize, ends_at: Instant,
             machine.disk.freeze(ends_at);
         }
         Fault::Slow => {
-            trace.log(FaultName::Slow(socket, random_bits % 400));
+            trace.log(FaultDescription::Slow(socket, random_bits % 400));
             world.network.slow(socket, Duration::from_millis(random_bits % 400));
             sleep_until(ends_at).await;
             world.network.slow(socket, Duration::ZERO);
@@ -255,7 +255,7 @@ pub(crate) async fn cut(
     links: &BTreeSet<(Socket, Socket)>,
     meanwhile: impl Future<Output = ()>,
 ) {
-    let names = FaultName::from_cuts(links);
+    let names = FaultDescription::from_cuts(links);
     for name in &names {
         world.trace.log(name);
     }

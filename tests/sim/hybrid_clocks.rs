@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use a3_node::kv::import::{ImportEntry, ImportLine, LineResult};
 use a3_ports::{Clock, Entropy, PeerHandler, Spawn};
-use a3_types::{Content, Hlc, Key, Level, Version, Writer, majority};
+use a3_types::{Content, Hlc, Key, Level, Version, WriterId, majority};
 use futures_util::FutureExt;
 use tokio::time::{Instant, sleep};
 
@@ -124,7 +124,7 @@ async fn import_lines_ahead(world: Arc<World>, deadline: Instant) {
         let Some((node, _)) = world.machines[index].node() else { continue };
 
         let written = Hlc::from_ms(node.header(None).hlc.ms() + LINES_AHEAD_MS);
-        let version = Version::plain(written, Writer(u32::MAX));
+        let version = Version::plain(written, WriterId(u32::MAX));
         let content = Content::value("v");
         let entry = ImportEntry::Exact { version, written, content };
         let line = ImportLine { number: 1, key: Key::new("ahead").unwrap(), entry };

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use a3_ports::Entropy;
 use a3_types::limits::{RECENT_RESULTS_MAX, RESULT_RETENTION_MS};
-use a3_types::{Features, Key};
+use a3_types::{FeatureLevel, Key};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -38,9 +38,9 @@ impl World {
     }
 
     /// Returns the features of a node that starts now.
-    pub(crate) fn features(&self) -> Features {
+    pub(crate) fn features(&self) -> FeatureLevel {
         let is_old = self.has_rolling_upgrade() && self.keys().is_empty();
-        if is_old { Features::default() } else { Features::SUPPORTED }
+        if is_old { FeatureLevel::default() } else { FeatureLevel::SUPPORTED }
     }
 
     pub(crate) fn results_kept(&self) -> Duration {
@@ -92,7 +92,7 @@ impl World {
             }
         }
 
-        let is_on = || self.topology().is_some_and(|t| t.features == Features::SUPPORTED);
+        let is_on = || self.topology().is_some_and(|t| t.features == FeatureLevel::SUPPORTED);
         self.wait_until("the features are enabled", is_on).await?;
         self.history.count("upgrade: the features were enabled");
         Ok(())

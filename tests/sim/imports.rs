@@ -16,7 +16,7 @@ use a3_node::kv::import::{
 use a3_node::kv::request::{NewContent, Outcome};
 use a3_node::listing::ListRequest;
 use a3_ports::{Clock, Entropy, Spawn};
-use a3_types::{Content, Hlc, Key, Level, Version, Writer, majority};
+use a3_types::{Content, Hlc, Key, Level, Version, WriterId, majority};
 use bytes::Bytes;
 use futures_util::{FutureExt, stream};
 use parking_lot::Mutex;
@@ -94,7 +94,7 @@ pub(crate) async fn client(world: Arc<World>, deadline: Instant) {
 fn foreign_line(written: Hlc, count: u32) -> ExportLine {
     ExportLine {
         key: Key::new("foreign").unwrap(),
-        version: Version::plain(written, Writer(u32::MAX - count)),
+        version: Version::plain(written, WriterId(u32::MAX - count)),
         written,
         content: Content::value(format!("f{count}")),
     }

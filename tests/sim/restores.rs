@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use a3_node::kv::import::{ImportEntry, ImportLine, LineResult, WriteMode};
 use a3_ports::{Clock, Entropy};
-use a3_types::{Content, Hlc, Key, Level, Version, Writer};
+use a3_types::{Content, Hlc, Key, Level, Version, WriterId};
 use tokio::time::{Instant, sleep};
 
 use crate::clients::send_unrecorded;
@@ -42,7 +42,7 @@ pub(crate) async fn client(world: Arc<World>, lost_at: Hlc, deadline: Instant) {
     for number in (0..).take_while(|_| Instant::now() < deadline) {
         let line = ExportLine {
             key: Key::new(format!("restored{number}")).unwrap(),
-            version: Version::plain(lost_at, Writer(1)),
+            version: Version::plain(lost_at, WriterId(1)),
             written: lost_at,
             content: Content::value(format!("saved{number}")),
         };

@@ -78,7 +78,7 @@ impl World {
         let socket = machine.socket;
 
         async move {
-            node.restart_required().await;
+            node.wait_until_restart_required().await;
             trace.log(format_args!("{socket} exits in order to restart"));
             process.kill();
             network.disconnect(socket);

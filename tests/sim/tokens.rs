@@ -10,7 +10,7 @@ use std::time::Duration;
 use a3_node::Node;
 use a3_ports::{Entropy, Spawn};
 use a3_protocol::access::TokenRejection;
-use a3_types::{AccessId, AccessToken, Grants, NodeNum};
+use a3_types::{AccessToken, AccessTokenId, Grants, NodeNum};
 use futures_util::FutureExt;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -50,7 +50,7 @@ pub(crate) fn spawn(world: &Arc<World>, deadline: Instant) -> Arc<Tokens> {
 /// Creates and revokes tokens on random nodes. A failed revocation may be retried.
 async fn administrator(world: Arc<World>, tokens: Arc<Tokens>, deadline: Instant) {
     let random = SimRng::new(world.seed, 71);
-    let command = AccessToken::for_cli(AccessId::from_random(random.uuid()), 0);
+    let command = AccessToken::for_cli(AccessTokenId::from_random(random.uuid()), 0);
     let pause_ms = (deadline - Instant::now()).as_millis() as u64 / TOKENS_MAX as u64;
 
     while Instant::now() < deadline {

@@ -35,7 +35,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 const BUFFER_BYTES: usize = 16 * 1024;
 /// How many keys each connection owns with `--op cas`. The limit is low, so that the connection
 /// quickly learns all of their ETags.
-const OWN_KEYS_MAX: u64 = 16;
+const CAS_KEYS_PER_CONNECTION_MAX: u64 = 16;
 
 /// The kind of requests that a phase sends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -136,7 +136,8 @@ impl BenchConnection {
         let stagger = phase
             .request_interval
             .map(|interval| interval.mul_f64(number as f64 / phase.connection_count as f64));
-        let key_count = (phase.keys / phase.connection_count as u64).clamp(1, OWN_KEYS_MAX);
+        let key_count =
+            (phase.keys / phase.connection_count as u64).clamp(1, CAS_KEYS_PER_CONNECTION_MAX);
 
         Self {
             get_template: Template::get(&phase.request_spec, host),

@@ -26,7 +26,7 @@ use report::{BenchTally, Report};
 use requests::{RequestSpec, TargetApi};
 
 /// The number of file descriptors that the process needs in addition to its connections.
-const RESERVED_FILES: u64 = 16;
+const RESERVED_FILE_DESCRIPTORS: u64 = 16;
 
 /// Measure a cluster's throughput and latency.
 #[derive(Debug, Args)]
@@ -140,7 +140,7 @@ impl Bench {
     fn validate(&self) -> Result<(), CliError> {
         let connections = self.connections;
         let files = crate::system::raise_open_file_limit();
-        if u64::from(connections) + RESERVED_FILES > files {
+        if u64::from(connections) + RESERVED_FILE_DESCRIPTORS > files {
             return Err(CliError::Usage(format!(
                 "{connections} connections need more than {files} open files; use fewer \
                  --connections, or raise the limit (ulimit -n)"

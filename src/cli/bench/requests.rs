@@ -17,7 +17,7 @@ const KEY_DIGITS: usize = 10;
 const SALT_BYTES: usize = 6;
 /// The space reserved for a condition header. Shorter headers are padded with trailing spaces,
 /// which HTTP ignores.
-const CONDITION_BYTES: usize = IF_MATCH.len() + ETAG_BYTES_MAX;
+const CONDITION_HEADER_BYTES: usize = IF_MATCH.len() + ETAG_BYTES_MAX;
 const IF_MATCH: &[u8] = b"If-Match: ";
 const IF_ABSENT: &[u8] = b"If-None-Match: *";
 
@@ -70,7 +70,12 @@ impl Template {
             TargetApi::Etcd => {
                 let serializable = spec.consistency.as_deref() == Some("one");
                 let after_key = format!(r#"","serializable":{serializable}}}"#);
-                Self::new(spec, &spec.post_head("/v3/kv/range", host, &after_key), &after_key, b"")
+                Self::new(
+                    spec,
+                    &spec.etcd_request_prefix("/v3/kv/range", host, &after_key),
+                    &after_key,
+                    b"",
+                )
             }
         }
     }
@@ -84,7 +89,7 @@ impl Template {
                 let after_key = format!(r#"","value":"{value}"}}"#);
                 let mut template = Self::new(
                     spec,
-                    &spec.post_head("/v3/kv/put", host, &after_key),
+                    &spec.etcd_request_prefix("/v3/kv/put", host, &after_key),
                     &after_key,
                     b"",
                 );
@@ -101,7 +106,7 @@ impl Template {
     /// before each send. This is not implemented for etcd.
     pub(super) fn put_if(spec: &RequestSpec, host: &str, rng: &mut impl RngCore) -> Self {
         let value = spec.random_value(rng);
-        let line = format!("{}\r\n", " ".repeat(CONDITION_BYTES));
+        let line = format!("{}\r\n", " ".repeat(CONDITION_HEADER_BYTES));
         let mut template = Self::a3_put(spec, host, &line, &value);
 
         // The condition is the last header, so only a blank line and the value follow it.
@@ -183,7 +188,7 @@ impl Template {
     /// `None`.
     pub(super) fn fill_conditional(&mut self, key: u64, salt: u64, etag: Option<&Etag>) -> &[u8] {
         if let Some(offset) = self.condition_offset {
-            let line = &mut self.bytes[offset..offset + CONDITION_BYTES];
+            let line = &mut self.bytes[offset..offset + CONDITION_HEADER_BYTES];
             let (name, value) = etag.map_or((IF_ABSENT, &b""[..]), |etag| (IF_MATCH, etag.bytes()));
             let length = name.len() + value.len();
             line[..name.len()].copy_from_slice(name);
@@ -216,7 +221,7 @@ impl RequestSpec {
 
     /// Returns the part of an etcd request that precedes the key. `after_key` is the rest of the
     /// body, and is used only to compute `Content-Length`.
-    fn post_head(&self, path: &str, host: &str, after_key: &str) -> String {
+    fn etcd_request_prefix(&self, path: &str, host: &str, after_key: &str) -> String {
         let before_key = r#"{"key":""#;
         let length = before_key.len() + self.placeholder_key().len() + after_key.len();
         format!(

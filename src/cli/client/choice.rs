@@ -30,7 +30,7 @@ impl Client {
     /// # Errors
     /// Fails with [`CliError::Unreachable`] if no node responds.
     pub(in crate::cli) async fn choose_address(&self, host: &Host) -> Result<String, CliError> {
-        if let Some(address) = host.in_use() {
+        if let Some(address) = host.current_address() {
             return Ok(address);
         }
 
@@ -39,9 +39,9 @@ impl Client {
             [only] => resolve_dev_node(only).await?,
             several => self.best_node_address(host, several).await?,
         };
-        self.check_path(host, &address).await?;
+        self.check_base_path(host, &address).await?;
 
-        host.set_in_use(Some(address.clone()));
+        host.set_current_address(Some(address.clone()));
         Ok(address)
     }
 
@@ -80,7 +80,7 @@ impl Client {
     /// If `address` includes a URL path, checks that a node's API is really served there. A wrong
     /// path would make every key appear to be missing, and a path under `/kv` would send writes to
     /// the wrong key.
-    async fn check_path(&self, host: &Host, address: &str) -> Result<(), CliError> {
+    async fn check_base_path(&self, host: &Host, address: &str) -> Result<(), CliError> {
         let (server, path) = split_path(address);
         let limit = host.timeout().unwrap_or(LIVENESS_TIMEOUT);
 

@@ -15,7 +15,7 @@ use tower::{BoxError, Service};
 
 use super::credentials::{ca_file, cluster_ca};
 use crate::mesh::Resolver;
-use crate::security::{CLUSTER_NAME, client_config_from_pem, crypto_provider};
+use crate::security::{CLUSTER_TLS_HOSTNAME, client_config_from_pem, crypto_provider};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a connection may be idle between TCP keepalive probes. The probes stop a command from
@@ -68,7 +68,7 @@ fn tls_connector() -> Result<HttpsConnectorBuilder<WantsProtocols1>, BoxError> {
     let builder = HttpsConnectorBuilder::new();
 
     if let Some(ca) = cluster_ca()? {
-        let server_name = FixedServerNameResolver::new(CLUSTER_NAME.try_into()?);
+        let server_name = FixedServerNameResolver::new(CLUSTER_TLS_HOSTNAME.try_into()?);
         let builder = builder.with_tls_config(ca.client_config()?).https_only();
         return Ok(builder.with_server_name_resolver(server_name));
     }

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{LazyLock, OnceLock};
 
 use a3_ports::{Clock as _, Entropy as _};
-use a3_types::{AccessId, AccessToken};
+use a3_types::{AccessToken, AccessTokenId};
 use hyper::Uri;
 use hyper::header::HeaderValue;
 use parking_lot::Mutex;
@@ -136,7 +136,7 @@ fn token_from_env() -> Option<String> {
 }
 
 pub(in crate::cli) fn cli_token_claims() -> AccessToken {
-    let id = AccessId::from_random(SystemEntropy::default().uuid());
+    let id = AccessTokenId::from_random(SystemEntropy::default().uuid());
     AccessToken::for_cli(id, SystemClock.wall_ms() / 1000)
 }
 

@@ -12,7 +12,7 @@ use crate::cli::client::host::DEFAULT_ADDRESS;
 use crate::cli::dev_control::marker::marked_clusters;
 use crate::cli::dev_control::request::ControlRequest;
 use crate::cli::dev_control::socket::{
-    DIR_VARIABLE, find_cluster_dir, request_state, running_clusters,
+    DEV_DIR_ENV_VAR, find_cluster_dir, request_state, running_clusters,
 };
 use crate::cli::dev_control::state::DevState;
 use crate::cli::{CliError, output};
@@ -60,7 +60,7 @@ pub(in crate::cli) async fn address_of(node: u16) -> Result<String, CliError> {
 /// Fails if that cluster is not running, so that the request cannot go to another one by accident.
 pub(in crate::cli) async fn addresses_in_dir(dir: &Path) -> Result<Vec<String>, CliError> {
     let state = request_state(dir, &ControlRequest::Ls).await.map_err(|error| {
-        CliError::Unavailable(format!("{error}; start it, unset {DIR_VARIABLE}, or use --host"))
+        CliError::Unavailable(format!("{error}; start it, unset {DEV_DIR_ENV_VAR}, or use --host"))
     })?;
 
     // If this cluster includes the default address, keep using `CLUSTER_CA` and `A3_TOKEN`, so that

@@ -63,7 +63,7 @@ impl Host {
     /// Whether the address in use has a URL path, which implies a proxy. The members' own addresses
     /// are then probably unreachable from here.
     pub(in crate::cli) fn is_proxy(&self) -> bool {
-        self.in_use().is_some_and(|address| !split_path(&address).1.is_empty())
+        self.current_address().is_some_and(|address| !split_path(&address).1.is_empty())
     }
 
     /// Creates a host for another member's address, using TLS if this host does.
@@ -81,13 +81,13 @@ impl Host {
     }
 
     /// Returns the currently selected address, or `None` if none has been chosen yet.
-    pub(in crate::cli) fn in_use(&self) -> Option<String> {
+    pub(in crate::cli) fn current_address(&self) -> Option<String> {
         self.current_address.lock().clone()
     }
 
     /// Selects the address for subsequent requests. Pass `None` to make the next request choose an
     /// address again.
-    pub(in crate::cli) fn set_in_use(&self, address: Option<String>) {
+    pub(in crate::cli) fn set_current_address(&self, address: Option<String>) {
         *self.current_address.lock() = address;
     }
 
@@ -111,7 +111,7 @@ impl PartialEq for Host {
 
 impl fmt::Display for Host {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.in_use().unwrap_or_else(|| self.addresses.join(",")))
+        f.write_str(&self.current_address().unwrap_or_else(|| self.addresses.join(",")))
     }
 }
 
@@ -318,7 +318,7 @@ mod tests {
         assert_eq!(host.timeout(), Some(Duration::from_secs(5)));
         assert_eq!((host.to_string(), host.addresses().len()), ("a:1,b:2".into(), 2));
 
-        host.clone().set_in_use(Some("b:2".into()));
+        host.clone().set_current_address(Some("b:2".into()));
         assert_eq!(host.to_string(), "b:2");
         assert!(CommandLine::try_parse_from(["a3", "--timeout", "5"]).is_err());
     }

@@ -245,7 +245,7 @@ async fn with_liveness_probes<T>(
     let watchdog = async {
         loop {
             sleep(probe_interval).await;
-            let Some(address) = host.in_use() else { continue };
+            let Some(address) = host.current_address() else { continue };
             if Client::new().probe(&address, Probe::Live, limit).await.is_err() {
                 return Err(no_response_error(&address, probe_interval + limit));
             }
@@ -328,7 +328,7 @@ pub(super) async fn send_streaming(
     };
 
     if response.is_err() {
-        host.set_in_use(None);
+        host.set_current_address(None);
     }
     response
 }

@@ -137,12 +137,12 @@ impl Client {
         }
 
         // Switch back to the node that responded, because only that node has the request's trace.
-        host.set_in_use(attempt.is_ok().then_some(address));
+        host.set_current_address(attempt.is_ok().then_some(address));
         attempt
     }
 
     async fn reselect_address(&self, host: &Host) -> Option<String> {
-        host.set_in_use(None);
+        host.set_current_address(None);
         self.choose_address(host).await.ok()
     }
 }

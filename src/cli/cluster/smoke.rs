@@ -156,11 +156,11 @@ impl SmokeTest {
             }
         }
 
-        self.check_create_once(first, last, &format!("smoke-{id}-once")).await
+        self.check_conditional_create(first, last, &format!("smoke-{id}-once")).await
     }
 
     /// Checks that only the first of two conditional creates succeeds. Deletes the key afterward.
-    async fn check_create_once(
+    async fn check_conditional_create(
         &mut self,
         first: &SmokeNode,
         second: &SmokeNode,

@@ -11,14 +11,14 @@ const DIAGRAM_COLUMNS: usize = 80;
 /// The width of the time column, including its trailing spaces.
 const TIME_COLUMNS: usize = 8;
 /// The total width that is divided among the lanes.
-const LANES_COLUMNS: usize = 40;
+const TOTAL_LANE_COLUMNS: usize = 40;
 const LANE_SPACING_MIN: usize = 5;
 const LANE_SPACING_MAX: usize = 16;
 const TEXT_COLUMNS_MIN: usize = 24;
 
 pub(super) fn render_diagram(trace: &TraceBody) -> String {
     let gaps = trace.nodes.len().saturating_sub(1).max(1);
-    let spacing = (LANES_COLUMNS / gaps).clamp(LANE_SPACING_MIN, LANE_SPACING_MAX);
+    let spacing = (TOTAL_LANE_COLUMNS / gaps).clamp(LANE_SPACING_MIN, LANE_SPACING_MAX);
     let lanes = DiagramLanes { nodes: &trace.nodes, spacing };
 
     let names = trace.nodes.iter().map(|node| format!("{:1$}", node.to_string(), lanes.spacing));
@@ -60,7 +60,7 @@ impl DiagramLanes<'_> {
             TraceStepKind::Reply => draw_arrow(&mut cells, peer, node, label),
             TraceStepKind::Response => draw_symbol(&mut cells, node, '◆', label),
             TraceStepKind::Skip => draw_symbol(&mut cells, peer, '×', label),
-            TraceStepKind::Silence => draw_symbol(&mut cells, peer, '?', label),
+            TraceStepKind::NoReply => draw_symbol(&mut cells, peer, '?', label),
             TraceStepKind::Note => false,
         };
         let text = match (has_label, step.detail.as_str()) {

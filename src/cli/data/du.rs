@@ -116,7 +116,7 @@ struct Usage {
     current_group: Option<(Vec<u8>, Totals)>,
     /// At most `limit` groups, ordered by size (largest first) and then by name.
     largest_groups: BTreeMap<(Reverse<u64>, Vec<u8>), Totals>,
-    other_groups: u64,
+    other_group_count: u64,
     other_totals: Totals,
     total: Totals,
 }
@@ -142,7 +142,7 @@ impl Usage {
         if self.largest_groups.len() > self.limit
             && let Some((_, smallest)) = self.largest_groups.pop_last()
         {
-            self.other_groups += 1;
+            self.other_group_count += 1;
             self.other_totals.add(smallest);
         }
     }
@@ -157,7 +157,7 @@ impl Usage {
             group
         });
 
-        let Self { total, other_totals: others, other_groups, .. } = self;
+        let Self { total, other_totals: others, other_group_count: other_groups, .. } = self;
         json!({
             "keys": total.keys,
             "bytes": total.bytes,
@@ -176,10 +176,10 @@ impl Usage {
         lines.extend(
             self.largest_groups.iter().map(|((_, name), sum)| line(sum, &display_key(name))),
         );
-        if self.other_groups > 0 {
+        if self.other_group_count > 0 {
             lines.push(line(
                 &self.other_totals,
-                &format!("({})", pluralize(self.other_groups, "other")),
+                &format!("({})", pluralize(self.other_group_count, "other")),
             ));
         }
         lines.push(line(&self.total, "(total)"));

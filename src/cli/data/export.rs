@@ -144,7 +144,7 @@ impl Export {
             progress.hide();
         }
 
-        let mut last_line = LastLine::default();
+        let mut last_line = LastLineBuffer::default();
         let mut bytes = 0;
         loop {
             let data = match next_data(&mut body, &self.target.host).await {
@@ -350,13 +350,13 @@ impl ExportWriter {
 
 /// Remembers the most recent line of a stream, truncated if it is very long.
 #[derive(Debug, Default)]
-struct LastLine {
+struct LastLineBuffer {
     line: Vec<u8>,
     /// Whether the line is complete and the next byte begins another one.
     is_complete: bool,
 }
 
-impl LastLine {
+impl LastLineBuffer {
     fn push(&mut self, bytes: &[u8]) {
         for piece in bytes.split_inclusive(|byte| *byte == b'\n') {
             if std::mem::take(&mut self.is_complete) {
@@ -410,7 +410,7 @@ mod tests {
     #[test]
     fn last_line_decides_whether_an_export_is_complete() {
         let keys = |text: &str, piece: usize| {
-            let mut last_line = LastLine::default();
+            let mut last_line = LastLineBuffer::default();
             for data in text.as_bytes().chunks(piece) {
                 last_line.push(data);
             }

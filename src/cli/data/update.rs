@@ -10,7 +10,7 @@ use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderValue};
 use super::write::{WriteArgs, read_value, ttl_parser};
 use crate::cli::CliError;
 use crate::cli::arguments::{KeyArg, key_parser};
-use crate::rest::records::MERGE_PATCH;
+use crate::rest::records::MERGE_PATCH_CONTENT_TYPE;
 
 const ADD_EXAMPLES: &str = "Examples:
   a3 add visits
@@ -92,7 +92,10 @@ impl Merge {
             return Err(CliError::Usage("the patch is empty".into()));
         }
 
-        let headers = HeaderMap::from_iter([(CONTENT_TYPE, HeaderValue::from_static(MERGE_PATCH))]);
+        let headers = HeaderMap::from_iter([(
+            CONTENT_TYPE,
+            HeaderValue::from_static(MERGE_PATCH_CONTENT_TYPE),
+        )]);
         self.write.send(Method::PATCH, &self.key, self.ttl, headers, patch)
     }
 }

@@ -23,9 +23,9 @@ use crate::rest::key_bytes;
 use crate::rest::records::KeyChangeBody;
 
 /// A stream that is silent for this long is considered dead. Nodes send a cursor every 3 seconds.
-const SILENCE_TIMEOUT: Duration = Duration::from_secs(7);
+const STREAM_IDLE_TIMEOUT: Duration = Duration::from_secs(7);
 /// How long a node may take to open the stream before the next one is tried.
-const START_TIMEOUT: Duration = Duration::from_secs(5);
+const STREAM_OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout for refreshing the member list when a failover node is already known. It is short
 /// because no changes are printed during the refresh.
 const MEMBER_REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
@@ -124,8 +124,8 @@ impl Watch {
                 return Err(error);
             }
 
-            let failed_address = host.in_use();
-            host.set_in_use(None);
+            let failed_address = host.current_address();
+            host.set_current_address(None);
             index += 1;
             // Skip the next host if it is just another name for the node that failed.
             if failed_address.is_some()
@@ -150,12 +150,13 @@ impl Watch {
         if let Some(cluster_id) = &progress.cluster_id
             && *host != self.target.host
         {
-            with_timeout(START_TIMEOUT, host, client.check_membership(host, cluster_id)).await?;
+            with_timeout(STREAM_OPEN_TIMEOUT, host, client.check_membership(host, cluster_id))
+                .await?;
         }
 
         let headers = cursor_header(progress.cursor.as_deref())?;
         let mut body =
-            with_timeout(START_TIMEOUT, host, download(host, &self.request_path(), headers))
+            with_timeout(STREAM_OPEN_TIMEOUT, host, download(host, &self.request_path(), headers))
                 .await?;
         if let Some(cluster_id) = discover_members(client, host, hosts).await {
             progress.cluster_id = Some(cluster_id);
@@ -210,7 +211,7 @@ impl Watch {
 /// Adds the cluster's members to the hosts that the watch can fail over to. Returns the cluster's
 /// ID, or `None` if the request fails.
 async fn discover_members(client: &Client, host: &Host, hosts: &mut Vec<Host>) -> Option<String> {
-    let limit = if hosts.len() > 1 { MEMBER_REFRESH_TIMEOUT } else { START_TIMEOUT };
+    let limit = if hosts.len() > 1 { MEMBER_REFRESH_TIMEOUT } else { STREAM_OPEN_TIMEOUT };
     let request = fetch::<ClusterBody>(client, host, "/cluster");
     let cluster = timeout(limit, request).await.ok()?.ok()?;
 
@@ -239,7 +240,7 @@ async fn next_data(host: &Host, body: &mut Incoming) -> Result<Bytes, CliError> 
     let unavailable = |reason: &str| CliError::Unavailable(format!("{host}: {reason}"));
 
     loop {
-        let frame = timeout(SILENCE_TIMEOUT, body.frame())
+        let frame = timeout(STREAM_IDLE_TIMEOUT, body.frame())
             .await
             .map_err(|_| unavailable("the stream timed out"))?
             .ok_or_else(|| unavailable("the stream ended"))?

@@ -40,7 +40,7 @@ struct ChaosSchedule {
 struct ChaosFault {
     inject: ControlRequest,
     heal: ControlRequest,
-    seconds: u64,
+    duration_s: u64,
 }
 
 impl ChaosSchedule {
@@ -87,7 +87,7 @@ impl ChaosSchedule {
         };
 
         let heal = ControlRequest::Heal { node: Some(node), from: Vec::new(), only: Some(kind) };
-        Some(ChaosFault { inject, heal, seconds: self.random_in_range(FAULT_SECONDS) })
+        Some(ChaosFault { inject, heal, duration_s: self.random_in_range(FAULT_SECONDS) })
     }
 }
 
@@ -111,7 +111,9 @@ async fn inject_and_heal(dir: &Path, schedule: &mut ChaosSchedule) -> Result<(),
     let state = request_state(dir, &ControlRequest::Ls).await?;
     let nodes: Vec<u16> =
         state.nodes.iter().filter(|row| !row.has_left).map(|row| row.node).collect();
-    let Some(ChaosFault { inject, heal, seconds }) = schedule.next(&nodes) else { return Ok(()) };
+    let Some(ChaosFault { inject, heal, duration_s: seconds }) = schedule.next(&nodes) else {
+        return Ok(());
+    };
 
     request_state(dir, &inject).await?;
     output::print_note(&format!(

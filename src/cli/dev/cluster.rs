@@ -17,7 +17,9 @@ use tokio::time::{Instant, timeout_at};
 
 use super::super::{CliError, output};
 use super::plan::{DevClusterPlan, DevNodePlan, SavedDevNode, quoted_path, saved_nodes};
-use super::process::{DevProcess, error_with_log, exit_text, is_on_path, with_thread_limit_advice};
+use super::process::{
+    DevProcess, describe_exit, error_with_log, is_on_path, with_thread_limit_advice,
+};
 use crate::cli::dev_control::socket::is_discoverable;
 use crate::cli::dev_control::state::{
     DevNodeRow, LEFT, PAUSED, RUNNING, STOPPED, STOPPING, no_such_node,
@@ -157,7 +159,8 @@ impl DevCluster {
             let member = &mut self.members[index];
             let Some((process, status)) = member.try_wait()? else { continue };
             if !process.take_leave_marker(&self.plan.dir) {
-                let message = format!("{} {} while starting", member.node.name, exit_text(status));
+                let message =
+                    format!("{} {} while starting", member.node.name, describe_exit(status));
                 return Err(error_with_log(&message, &member.node.log_path));
             }
 
@@ -238,7 +241,10 @@ impl DevCluster {
         }
 
         let log = node.log_path.display();
-        output::announce(&format!("{name} (pid {pid}) {}; its log is {log}", exit_text(status)));
+        output::announce(&format!(
+            "{name} (pid {pid}) {}; its log is {log}",
+            describe_exit(status)
+        ));
         let command = self.command_line(&format!("start {}", node.number));
         output::announce_verbatim(&format!("  to start it again: {command}"));
     }
@@ -440,7 +446,7 @@ impl DevNode {
             .map_err(|e| CliError::Failed(format!("{}: {e}", self.node.name)))?;
         let Some(status) = status else { return Ok(None) };
 
-        self.last_exit = if process.stopping { STOPPED.to_owned() } else { exit_text(status) };
+        self.last_exit = if process.stopping { STOPPED.to_owned() } else { describe_exit(status) };
         Ok(self.process.take().map(|process| (process, status)))
     }
 

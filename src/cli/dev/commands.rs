@@ -320,7 +320,7 @@ impl DevClusterArgs {
         }
 
         let mut faults: Vec<String> =
-            state.faults.names().iter().map(ToString::to_string).collect();
+            state.faults.descriptions().iter().map(ToString::to_string).collect();
         faults.extend(state.pending_response_drops.iter().map(|node| format!("drop n{node}")));
         let faults = match &faults[..] {
             [] => String::new(),

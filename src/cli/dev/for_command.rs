@@ -1,5 +1,5 @@
 //! The process that runs the cluster for `a3 dev -- COMMAND`. Once the nodes are ready, it prints
-//! [`ClusterVariables`] for [`super::wrapper`], and then reads [`CommandEvent`]s from stdin. Each
+//! [`ClusterEnvVars`] for [`super::wrapper`], and then reads [`CommandEvent`]s from stdin. Each
 //! message is one line of JSON.
 
 use std::ffi::OsString;
@@ -21,7 +21,7 @@ use super::process::pid_of;
 use super::running::RunningCluster;
 use super::welcome::DevWorkspace;
 use crate::cli::client::credentials;
-use crate::cli::dev_control::socket::DIR_VARIABLE;
+use crate::cli::dev_control::socket::DEV_DIR_ENV_VAR;
 use crate::cli::{CliError, output};
 
 /// How long an orphaned command may take to stop after its wrapper process was killed.
@@ -31,7 +31,7 @@ const REPORT_LOG_LINES: usize = 8;
 
 /// Environment variables for the command. A variable with the value `None` is unset, because an
 /// inherited value would refer to another cluster.
-pub(super) type ClusterVariables = Vec<(String, Option<OsString>)>;
+pub(super) type ClusterEnvVars = Vec<(String, Option<OsString>)>;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum CommandEvent {
@@ -57,7 +57,7 @@ pub(super) fn print_cluster_variables(
 
     let variables: [(&str, Option<OsString>); 5] = [
         ("A3_HOST", Some(hosts.into())),
-        (DIR_VARIABLE, Some(workspace.dir.into())),
+        (DEV_DIR_ENV_VAR, Some(workspace.dir.into())),
         ("A3_TOKEN", token.map(Into::into)),
         ("A3_CA_FILE", files.map(|files| files.certificate.clone().into())),
         ("CLUSTER_CA", files.map(|files| files.ca.clone().into())),

@@ -30,14 +30,14 @@ pub(super) struct LogLine {
 impl LogLine {
     /// Formats the line for the `a3 dev` terminal, which shows only advice for the user and
     /// `DEBUG_LOG` events. Returns `None` for all other lines.
-    pub(super) fn for_terminal(&self) -> Option<String> {
+    pub(super) fn format_for_terminal(&self) -> Option<String> {
         let is_event = self.text.contains("DEBUG") && self.text.contains("a3::events");
         let is_shown = is_event || self.text.contains(DEV_LOG_TARGET);
-        is_shown.then(|| self.short_event().unwrap_or_else(|| self.to_string()))
+        is_shown.then(|| self.format_compact_event().unwrap_or_else(|| self.to_string()))
     }
 
     /// Formats an event as `[TOPIC] node: message`, omitting the timestamp and most fields.
-    fn short_event(&self) -> Option<String> {
+    fn format_compact_event(&self) -> Option<String> {
         let node = self.node;
         let (_, event) = self.text.split_once(" a3::events: ")?;
         let topic = event_topic(event);
@@ -208,7 +208,7 @@ mod tests {
             ("2 hints delivered to n3", "[HINT] n1: 2 hints delivered to n3"),
         ] {
             let text = format!("2026-01-01T00:00:00Z DEBUG request{{id=1}}: a3::events: {event}");
-            assert_eq!(LogLine { node: 1, text }.for_terminal().unwrap(), short);
+            assert_eq!(LogLine { node: 1, text }.format_for_terminal().unwrap(), short);
         }
     }
 

@@ -110,22 +110,22 @@ pub(super) struct Dev {
     /// Run this command against a dedicated cluster and return its exit code. A3_HOST and
     /// A3_DEV_DIR are set to point to the cluster.
     #[arg(last = true, value_name = "COMMAND")]
-    wrapped: Vec<OsString>,
+    wrapped_command: Vec<OsString>,
     /// Run the cluster on behalf of a parent `a3 dev -- COMMAND`.
-    #[arg(long, hide = true)]
-    for_command: bool,
+    #[arg(long = "for-command", hide = true)]
+    spawned_by_wrapper: bool,
     /// Use this new directory, and stop when the pipe on stdin closes.
-    #[arg(long, hide = true, value_name = "DIR", conflicts_with = "dir")]
-    for_parent: Option<PathBuf>,
+    #[arg(long = "for-parent", hide = true, value_name = "DIR", conflicts_with = "dir")]
+    session_dir: Option<PathBuf>,
 }
 
 impl Dev {
     pub(super) fn wraps_command(&self) -> bool {
-        !self.wrapped.is_empty()
+        !self.wrapped_command.is_empty()
     }
 
     pub(super) fn run(mut self) -> Result<ExitCode, CliError> {
-        if let [program, arguments @ ..] = &self.wrapped[..] {
+        if let [program, arguments @ ..] = &self.wrapped_command[..] {
             return client::block_on(wrapper::run(program, arguments));
         }
 
@@ -143,12 +143,12 @@ impl Dev {
         let dir = match &self.dir {
             Some(dir) => std::path::absolute(dir)
                 .map_err(|e| CliError::Usage(format!("{}: {e}", dir.display())))?,
-            None if self.for_command => socket::new_unlisted_dir(),
-            None => self.for_parent.clone().unwrap_or_else(socket::new_discoverable_dir),
+            None if self.spawned_by_wrapper => socket::new_unlisted_dir(),
+            None => self.session_dir.clone().unwrap_or_else(socket::new_discoverable_dir),
         };
-        let has_parent = self.for_parent.is_some() || self.for_command;
+        let has_parent = self.session_dir.is_some() || self.spawned_by_wrapper;
         let base_port = self.base_port.or((!has_parent).then_some(DEFAULT_BASE_PORT));
-        let expects_faults = self.load || self.chaos.is_some() || self.for_command;
+        let expects_faults = self.load || self.chaos.is_some() || self.spawned_by_wrapper;
         let rf =
             self.rf.unwrap_or(if expects_faults { DEFAULT_RF_WITH_FAULTS } else { DEFAULT_RF });
         let nodes = self.initial_node_count(&dir)?;
@@ -204,7 +204,7 @@ impl Dev {
         lessons: Vec<Lesson>,
     ) -> Result<(), CliError> {
         let temporary = self.dir.is_none() && !self.keep;
-        let has_parent = self.for_parent.is_some() || self.for_command;
+        let has_parent = self.session_dir.is_some() || self.spawned_by_wrapper;
         let mut signals = StopSignals::install()
             .map_err(|e| CliError::Failed(format!("cannot install signal handlers: {e}")))?;
         let control = ControlListener::listen(dir).await?;
@@ -221,7 +221,7 @@ impl Dev {
         let result = tokio::select! {
             biased;
             // With `a3 dev -- COMMAND`, ignore signals and keep running until the command exits.
-            () = signals.next(), if !self.for_command => Ok(None),
+            () = signals.next(), if !self.spawned_by_wrapper => Ok(None),
             failure = for_command::wait_for_parent(), if has_parent => failure,
             error = self.serve(&mut running, &control, &workspace) => error.map(|()| None),
         };
@@ -236,7 +236,7 @@ impl Dev {
         };
 
         // If nobody will look at the data again, the nodes can simply be killed.
-        let kill = temporary && self.for_command;
+        let kill = temporary && self.spawned_by_wrapper;
         running.show_logs();
         running.tasks.stop().await;
         running.cluster.stop(kill, &mut signals).await;
@@ -270,9 +270,9 @@ impl Dev {
         has_failed: bool,
     ) -> Result<(), CliError> {
         let dir = workspace.dir;
-        if workspace.temporary && self.for_command {
+        if workspace.temporary && self.spawned_by_wrapper {
             std::fs::remove_dir_all(dir).map_err(|e| CliError::for_path(dir, e))
-        } else if has_failed || self.for_command {
+        } else if has_failed || self.spawned_by_wrapper {
             output::print_note(&format!("a3: the data and logs are kept in {}", dir.display()));
             Ok(())
         } else if workspace.temporary {
@@ -291,7 +291,7 @@ impl Dev {
         workspace: &DevWorkspace<'_>,
     ) -> Result<(), CliError> {
         let started_at = Instant::now();
-        wait_ready(running.get_mut(), self.for_command || self.load).await?;
+        wait_ready(running.get_mut(), self.spawned_by_wrapper || self.load).await?;
         if self.load {
             running.get_mut().start_load(PaceOverrides::default());
             while running.get_mut().state().is_planning_load() {
@@ -304,7 +304,7 @@ impl Dev {
             output::print_note(&chaos::replay_hint(seed));
         }
         let cluster = &running.get_mut().cluster;
-        if self.for_command {
+        if self.spawned_by_wrapper {
             for_command::print_cluster_variables(cluster, workspace)?;
         } else {
             print_welcome(cluster, workspace, started_at).await?;

@@ -190,7 +190,7 @@ impl StatePipe {
 }
 
 /// Describes how a process exited.
-pub(super) fn exit_text(status: ExitStatus) -> String {
+pub(super) fn describe_exit(status: ExitStatus) -> String {
     match (status.signal(), status.code()) {
         (Some(signal), _) => format!("was killed by signal {signal}"),
         (None, Some(code)) => format!("exited with code {code}"),
@@ -227,13 +227,13 @@ pub(super) fn is_on_path(binary: &Path) -> bool {
 }
 
 fn is_installed(binary: &Path, path: &OsStr) -> bool {
-    let mut dirs = std::env::split_paths(path).filter(|dir| !is_session_local(dir));
+    let mut dirs = std::env::split_paths(path).filter(|dir| !is_temporary_path_entry(dir));
     let found = dirs.find_map(|dir| dir.join("a3").canonicalize().ok());
     found.is_some() && found == binary.canonicalize().ok()
 }
 
 /// Whether `dir` is on the `PATH` only because of `uvx`, `npx` or an active virtual environment.
-fn is_session_local(dir: &Path) -> bool {
+fn is_temporary_path_entry(dir: &Path) -> bool {
     dir.is_relative()
         || dir.ends_with("node_modules/.bin")
         || ["pyvenv.cfg", "conda-meta"].iter().any(|marker| dir.with_file_name(marker).exists())

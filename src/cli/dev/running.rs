@@ -22,7 +22,7 @@ use super::super::{CliError, output};
 use super::cluster::DevCluster;
 use super::load::{CounterWorkload, PaceOverrides};
 use super::logs::{LogLine, LogReader};
-use super::steps::ConsoleSteps;
+use super::steps::ConsoleStepRunner;
 use super::timeline::service as timeline;
 use crate::cli::client::Host;
 use crate::cli::dev::lessons::lesson::Lesson;
@@ -52,7 +52,7 @@ pub(super) struct RunningCluster {
     pub(super) history: VecDeque<String>,
     logs: LogReader,
     load: Option<CounterWorkload>,
-    steps: ConsoleSteps,
+    steps: ConsoleStepRunner,
     state_version: u64,
     state_sent_at: Instant,
 }
@@ -73,7 +73,7 @@ impl RunningCluster {
             history: VecDeque::new(),
             logs: LogReader::default(),
             load: None,
-            steps: ConsoleSteps::new(dir, custom_lessons)?,
+            steps: ConsoleStepRunner::new(dir, custom_lessons)?,
             state_version: 0,
             state_sent_at: Instant::now(),
         };
@@ -113,7 +113,7 @@ impl RunningCluster {
     /// Prints the new log lines that are meant for the terminal.
     pub(super) fn show_logs(&mut self) {
         let lines = self.logs.read(&self.cluster.node_rows(), usize::MAX);
-        for text in lines.iter().filter_map(LogLine::for_terminal) {
+        for text in lines.iter().filter_map(LogLine::format_for_terminal) {
             output::print_note(&text);
         }
     }
@@ -248,10 +248,10 @@ impl RunningCluster {
             }
             ControlRequest::Clock { node, ms } => {
                 check_limit("a clock offset", ms.unsigned_abs(), CLOCK_OFFSET_MAX)?;
-                self.faults.set_clock(self.member(*node)?, *ms);
+                self.faults.set_clock_offset(self.member(*node)?, *ms);
             }
             ControlRequest::Disk { node, fault } => {
-                self.faults.set_disk(self.member(*node)?, *fault)
+                self.faults.set_disk_fault(self.member(*node)?, *fault)
             }
             ControlRequest::Drop { node } => {
                 self.pending_response_drops.extend(self.select_nodes(*node)?)
@@ -324,9 +324,11 @@ impl RunningCluster {
                     }
                 }
                 (FaultKind::Slow, _) => self.faults.set_delay(node, 0),
-                (FaultKind::Clock, _) => self.faults.set_clock(node, 0),
+                (FaultKind::Clock, _) => self.faults.set_clock_offset(node, 0),
                 (FaultKind::Fill, Some(DiskFault::Full))
-                | (FaultKind::Freeze, Some(DiskFault::Frozen)) => self.faults.set_disk(node, None),
+                | (FaultKind::Freeze, Some(DiskFault::Frozen)) => {
+                    self.faults.set_disk_fault(node, None)
+                }
                 (FaultKind::Fill | FaultKind::Freeze, _) => {}
                 (FaultKind::Drop, _) => {
                     self.pending_response_drops.remove(&number);
@@ -381,7 +383,7 @@ impl RunningCluster {
             pending_response_drops: self.pending_response_drops.clone(),
             load_report: self.load.as_ref().map(CounterWorkload::report),
             step: self.steps.progress(),
-            setup: self.steps.setup(),
+            setup: self.steps.setup_progress(),
         }
     }
 

@@ -10,7 +10,7 @@ use tokio::time::sleep;
 use super::super::CliError;
 use super::DEFAULT_BASE_PORT;
 use super::cluster::POLL_INTERVAL;
-use super::process::exit_text;
+use super::process::describe_exit;
 use crate::cli::client::credentials::use_dev_cluster;
 use crate::cli::dev_control::request::ControlRequest;
 use crate::cli::dev_control::socket::{
@@ -78,7 +78,7 @@ impl DevSession {
         // `a3 dev` replies once its nodes are ready, or exits if they take too long.
         while request_state(&dir, &ControlRequest::Ls).await.is_err() {
             if let Some(status) = child.try_wait().map_err(start_error)? {
-                return Err(CliError::Failed(format!("a3 dev {}", exit_text(status))));
+                return Err(CliError::Failed(format!("a3 dev {}", describe_exit(status))));
             }
             sleep(POLL_INTERVAL).await;
         }

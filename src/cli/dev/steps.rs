@@ -31,21 +31,21 @@ pub(super) struct StepReport {
     renamed: Option<Lesson>,
 }
 
-pub(super) struct ConsoleSteps {
+pub(super) struct ConsoleStepRunner {
     /// The built-in lessons, followed by any that were added with `a3 dev --lesson`.
     pub(super) lessons: Vec<Lesson>,
     /// Shared by all steps, so that a lesson's shell variables carry over from step to step.
     runner: Arc<tokio::sync::Mutex<LessonRunner>>,
     last_report: Arc<Mutex<Option<StepReport>>>,
-    setup: Arc<Mutex<Option<SetupProgress>>>,
+    setup_progress: Arc<Mutex<Option<SetupProgress>>>,
 }
 
-impl ConsoleSteps {
+impl ConsoleStepRunner {
     pub(super) fn new(dir: &Path, custom_lessons: Vec<Lesson>) -> Result<Self, CliError> {
         let runner = Arc::new(LessonRunner::new(dir)?.into());
         let lessons = (1..).zip(built_in().iter().cloned().chain(custom_lessons));
         let lessons = lessons.map(|(n, lesson)| Lesson { number: Some(n), ..lesson }).collect();
-        Ok(Self { lessons, runner, last_report: Arc::default(), setup: Arc::default() })
+        Ok(Self { lessons, runner, last_report: Arc::default(), setup_progress: Arc::default() })
     }
 
     pub(super) fn progress(&self) -> Option<StepProgress> {
@@ -56,8 +56,8 @@ impl ConsoleSteps {
         self.last_report.lock().clone()
     }
 
-    pub(super) fn setup(&self) -> Option<SetupProgress> {
-        self.setup.lock().clone()
+    pub(super) fn setup_progress(&self) -> Option<SetupProgress> {
+        self.setup_progress.lock().clone()
     }
 
     fn try_lock_runner(&self) -> Result<OwnedMutexGuard<LessonRunner>, CliError> {
@@ -72,7 +72,7 @@ impl ConsoleSteps {
     /// Fails if a step is still running.
     pub(super) fn start_setup(&self, spawn: &dyn Spawn) -> Result<(), CliError> {
         let mut runner = self.try_lock_runner()?;
-        let setup = Arc::clone(&self.setup);
+        let setup = Arc::clone(&self.setup_progress);
         *setup.lock() = Some(SetupProgress { running: true, error: None });
 
         spawn.spawn(Box::pin(async move {

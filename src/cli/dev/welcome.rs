@@ -9,8 +9,8 @@ use super::process::is_on_path;
 use super::secure::DevSecurity;
 use crate::cli::client::dev_nodes::SUGGESTED_HOSTS_MAX;
 use crate::cli::client::host::DEFAULT_ADDRESS;
-use crate::cli::dev_control::socket::{DIR_VARIABLE, is_discoverable};
-use crate::cli::output::terminal::wrap_for;
+use crate::cli::dev_control::socket::{DEV_DIR_ENV_VAR, is_discoverable};
+use crate::cli::output::terminal::wrap_if_terminal;
 
 /// The directory and credential files that belong to a cluster.
 pub(super) struct DevWorkspace<'a> {
@@ -28,7 +28,7 @@ pub(super) fn welcome_text(cluster: &DevCluster, workspace: &DevWorkspace<'_>) -
         paragraphs.push(suggestions(first, last, workspace.security.as_ref()));
     }
 
-    let wrap = |text: String| wrap_for(&text, std::io::stdout());
+    let wrap = |text: String| wrap_if_terminal(&text, std::io::stdout());
     if !has_default_address(cluster) {
         paragraphs
             .push("The docs use ports 8001 and up. Replace them with the ports above.".into());
@@ -56,7 +56,7 @@ fn other_terminal_instructions(cluster: &DevCluster, workspace: &DevWorkspace<'_
         commands.push(format!("alias a3={}", shell_quote(&quoted_path(&cluster.binary))));
     }
     if !is_discoverable(dir) {
-        commands.push(format!("export {DIR_VARIABLE}={}", quoted_path(dir)));
+        commands.push(format!("export {DEV_DIR_ENV_VAR}={}", quoted_path(dir)));
     }
     if !has_default_address(cluster) {
         let nodes = cluster.running_nodes().take(SUGGESTED_HOSTS_MAX);

@@ -15,8 +15,8 @@ use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
-use super::for_command::{ClusterVariables, CommandEvent};
-use super::process::{exit_text, pid_of};
+use super::for_command::{ClusterEnvVars, CommandEvent};
+use super::process::{describe_exit, pid_of};
 use crate::cli::{CliError, output};
 use crate::system::StopSignals;
 
@@ -73,7 +73,7 @@ fn start_cluster() -> io::Result<Child> {
 
 /// Reads the environment variables that the cluster process prints once it is ready. Returns `None`
 /// if the process exits without printing them.
-async fn read_variables(cluster: &mut Child) -> Option<ClusterVariables> {
+async fn read_variables(cluster: &mut Child) -> Option<ClusterEnvVars> {
     let line = BufReader::new(cluster.stdout.take()?).lines().next_line().await.ok()??;
     serde_json::from_str(&line).ok()
 }
@@ -112,7 +112,7 @@ async fn run_command(
 
     let name = command.as_std().get_program().display();
     let has_failed = !status.success() && !is_interrupted;
-    let failure = has_failed.then(|| format!("{name} {}", exit_text(status)));
+    let failure = has_failed.then(|| format!("{name} {}", describe_exit(status)));
     send(cluster, &CommandEvent::Ended { failure }).await;
 
     if let Some(mut detector) = detector {

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use a3_protocol::faults::FaultName;
+use a3_protocol::faults::FaultDescription;
 use a3_types::units::format_duration;
 use a3_types::{DiskFault, NodeNum};
 use clap::ValueEnum;
@@ -131,10 +131,10 @@ impl ControlRequest {
             Self::Kill { node } => format!("kill n{node}"),
             Self::Pause { node } => format!("pause n{node}"),
             Self::Cut { node, from } => links("cut", node, from),
-            Self::Slow { node, ms } => FaultName::Slow(NodeNum(*node), *ms).to_string(),
-            Self::Clock { node, ms } => FaultName::Clock(NodeNum(*node), *ms).to_string(),
+            Self::Slow { node, ms } => FaultDescription::Slow(NodeNum(*node), *ms).to_string(),
+            Self::Clock { node, ms } => FaultDescription::Clock(NodeNum(*node), *ms).to_string(),
             Self::Disk { node, fault: Some(fault) } => {
-                FaultName::Disk(NodeNum(*node), *fault).to_string()
+                FaultDescription::Disk(NodeNum(*node), *fault).to_string()
             }
             Self::Disk { node, fault: None } => format!("heal n{node}"),
             Self::Drop { node: None } => "drop".into(),

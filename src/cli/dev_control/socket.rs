@@ -40,7 +40,7 @@ const DIR_PREFIX: &str = "a3-dev-";
 /// The directory prefix for `a3 dev -- COMMAND`, whose cluster other commands must not discover.
 const UNLISTED_DIR_PREFIX: &str = "a3-run-";
 /// The environment variable that selects the cluster directory when `--dir` is not given.
-pub(in crate::cli) const DIR_VARIABLE: &str = "A3_DEV_DIR";
+pub(in crate::cli) const DEV_DIR_ENV_VAR: &str = "A3_DEV_DIR";
 const REQUEST_BYTES_MAX: u64 = 16 << 10;
 /// The maximum size of a reply, which is large enough for the longest timeline.
 pub(in crate::cli) const REPLY_BYTES_MAX: u64 = 16 << 20;
@@ -264,7 +264,7 @@ fn random_temp_path(prefix: &str) -> PathBuf {
 
 /// Returns the directory in `A3_DEV_DIR`.
 pub(in crate::cli) fn dir_from_env() -> Option<PathBuf> {
-    std::env::var_os(DIR_VARIABLE).filter(|dir| !dir.is_empty()).map(PathBuf::from)
+    std::env::var_os(DEV_DIR_ENV_VAR).filter(|dir| !dir.is_empty()).map(PathBuf::from)
 }
 
 /// Returns the cluster directory from `A3_DEV_DIR`. If that is unset, looks for a cluster that this

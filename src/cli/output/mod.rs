@@ -17,7 +17,7 @@ use serde_json::Value;
 use textwrap::core::display_width;
 
 use super::CliError;
-use terminal::{TerminalSize, fits_terminal, wrap_for};
+use terminal::{TerminalSize, fits_terminal, wrap_if_terminal};
 
 /// Table cells wrap at spaces, except that words longer than this may be split.
 const WORD_COLUMNS_MAX: usize = 24;
@@ -121,7 +121,7 @@ pub(super) fn write_unless_closed(bytes: &[u8]) -> Result<bool, CliError> {
 
 /// Prints text to stdout. On a terminal, long lines are word-wrapped.
 pub(super) fn print_line(text: &str) -> Result<(), CliError> {
-    print_verbatim(&wrap_for(text, io::stdout()))
+    print_verbatim(&wrap_if_terminal(text, io::stdout()))
 }
 
 /// Prints text to stdout without wrapping it, for JSON or for commands that the user may copy.
@@ -143,7 +143,7 @@ pub(super) fn announce_verbatim(text: &str) {
 /// Prints text to stderr. On a terminal, long lines are word-wrapped.
 pub(super) fn print_note(text: &str) {
     // `eprintln!` would panic if stderr is closed, and the panic would replace the exit code.
-    let _ = writeln!(io::stderr(), "{}", wrap_for(text, io::stderr()));
+    let _ = writeln!(io::stderr(), "{}", wrap_if_terminal(text, io::stderr()));
 }
 
 /// Writes an indented JSON value to stdout.
@@ -163,7 +163,7 @@ pub(super) fn ask_yes_no(question: &str) -> Result<Option<bool>, CliError> {
 
     let terminal_error =
         |e: io::Error| CliError::Failed(format!("cannot access the terminal: {e}"));
-    let question = wrap_for(&format!("{question} [y/N]"), &stderr);
+    let question = wrap_if_terminal(&format!("{question} [y/N]"), &stderr);
     write!(stderr, "{question} ").and_then(|()| stderr.flush()).map_err(terminal_error)?;
 
     let mut line = String::new();

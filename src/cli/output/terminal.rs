@@ -7,7 +7,7 @@ use textwrap::core::{Word, display_width};
 use textwrap::{Options, WordSeparator, WordSplitter};
 
 /// When text is wrapped, an `a3` command of up to this many bytes is kept on one line.
-const COMMAND_BYTES_MAX: usize = 48;
+const UNBREAKABLE_COMMAND_BYTES_MAX: usize = 48;
 /// The escape sequence that moves the cursor to the start of the line and erases the line.
 const ERASE_LINE: &str = "\r\x1b[K";
 
@@ -34,7 +34,7 @@ impl TerminalSize {
 }
 
 /// Word-wraps `text` if the stream is a terminal, which would otherwise break lines inside words.
-pub(in crate::cli) fn wrap_for(text: &str, stream: impl AsFd) -> String {
+pub(in crate::cli) fn wrap_if_terminal(text: &str, stream: impl AsFd) -> String {
     TerminalSize::from_stream(stream)
         .map_or_else(|| text.to_owned(), |size| wrap(text, size.columns))
 }
@@ -80,7 +80,7 @@ fn unbreakable_pieces(line: &str) -> Box<dyn Iterator<Item = Word<'_>> + '_> {
         let piece = &line[start..end];
         let continues_command = piece.trim_start_matches(['`', '(']).starts_with("a3 ")
             && !piece.trim_end().ends_with(['.', ',', ';', ':', ')', '`'])
-            && piece.len() + word.len() <= COMMAND_BYTES_MAX;
+            && piece.len() + word.len() <= UNBREAKABLE_COMMAND_BYTES_MAX;
         if !(piece.is_empty() || continues_command || word == " ") {
             pieces.push(Word::from(piece));
             start = end;

@@ -3,7 +3,7 @@
 use clap::Command;
 
 /// The groups of commands, in the order in which a new user is likely to need them.
-const GROUPS: &[(&str, &[&str])] = &[
+const COMMAND_GROUPS: &[(&str, &[&str])] = &[
     (
         "Data",
         &["put", "get", "delete", "ls", "du", "add", "merge", "touch", "watch", "import", "export"],
@@ -30,11 +30,11 @@ Exit codes: 0 done, 1 failed, 2 usage, 3 not found, 4 condition false,
 69 unavailable, 78 configuration.";
 
 /// Replaces the default help page with one that lists the commands in groups.
-pub(in crate::cli) fn with_groups(cli: Command) -> Command {
+pub(in crate::cli) fn with_command_groups(cli: Command) -> Command {
     let style = *cli.get_styles().get_header();
     let mut page = "{about}\n\n{usage-heading} {usage}\n\n".to_owned();
 
-    for (heading, names) in GROUPS {
+    for (heading, names) in COMMAND_GROUPS {
         let commands = names.iter().filter_map(|name| cli.find_subcommand(name)).zip(0..);
         let list = Command::new("group")
             .subcommands(
@@ -60,7 +60,8 @@ mod tests {
     fn each_command_is_in_one_group() {
         let cli = Cli::command();
         let mut known: Vec<_> = cli.get_subcommands().map(Command::get_name).collect();
-        let mut listed: Vec<_> = GROUPS.iter().flat_map(|(_, names)| *names).copied().collect();
+        let mut listed: Vec<_> =
+            COMMAND_GROUPS.iter().flat_map(|(_, names)| *names).copied().collect();
         known.sort_unstable();
         listed.sort_unstable();
 

@@ -41,7 +41,7 @@ const ALLOCATORS_TUNED_ENV: &str = "A3_ALLOCATORS_TUNED";
 impl Serve {
     pub(super) fn run(self) -> Result<ExitCode, CliError> {
         let config = self.config()?;
-        if io::stderr().is_terminal() && starts_alone(&config) {
+        if io::stderr().is_terminal() && bootstraps_single_node(&config) {
             output::print_note(&single_node_advice(&config));
         }
         self.serve(config, None)
@@ -113,7 +113,7 @@ impl Serve {
 }
 
 /// Whether the node is about to bootstrap a cluster without other nodes.
-fn starts_alone(config: &Config) -> bool {
+fn bootstraps_single_node(config: &Config) -> bool {
     let is_new = a3_storage::read_identity(&config.data_dir)
         .is_ok_and(|identity| identity.is_none_or(|identity| identity.cluster.is_none()));
     is_new && config.seeds.is_empty() && config.cluster_size == 1
@@ -148,7 +148,7 @@ fn reexec(variables: &[(&str, &str)]) -> io::Error {
 
 impl From<ServeError> for CliError {
     fn from(error: ServeError) -> Self {
-        if error.is_configuration() {
+        if error.is_configuration_error() {
             CliError::Configuration(error.to_string())
         } else {
             CliError::Failed(error.to_string())

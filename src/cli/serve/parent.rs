@@ -84,7 +84,7 @@ struct DevParent {
     recorder: Option<Arc<Recorder>>,
     /// Whether `a3 dev` has told this node to drop a response to a client. The flag can be stale,
     /// so `take_pending_drop` checks with `a3 dev` before a response is dropped.
-    has_pending_drop: AtomicBool,
+    has_pending_response_drop: AtomicBool,
     state: Mutex<Option<Arc<RawValue>>>,
 }
 
@@ -102,7 +102,7 @@ impl DevParent {
             me,
             faults,
             recorder,
-            has_pending_drop: AtomicBool::new(false),
+            has_pending_response_drop: AtomicBool::new(false),
             state: Mutex::default(),
         }
     }
@@ -115,7 +115,7 @@ impl DevParent {
         // Apply the faults before publishing the state, because readers of the state assume that
         // the faults it lists are already in effect.
         self.faults.set(&state.faults, addresses.collect());
-        self.has_pending_drop
+        self.has_pending_response_drop
             .store(state.pending_response_drops.contains(&self.me.0), Ordering::Relaxed);
         *self.state.lock() = Some(text.into());
         Ok(())
@@ -134,7 +134,7 @@ impl DevPanel for DevParent {
     fn take_pending_drop(&self) -> BoxFuture<'_, bool> {
         Box::pin(async {
             let request = ControlRequest::TakeDrop { node: self.me.0 };
-            self.has_pending_drop.swap(false, Ordering::Relaxed)
+            self.has_pending_response_drop.swap(false, Ordering::Relaxed)
                 && send_request(&self.dir, &request).await.unwrap_or(false)
         })
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use a3_node::repair::anti_entropy::agreement::ConvergenceView;
 use a3_node::report::RepairRequest;
 use a3_node::report::repair::RepairRefused;
-use a3_types::{Agreement, ChunkState, CompareDepth, Key, NodeNum, PairConvergence, Span};
+use a3_types::{ChunkState, CompareDepth, Key, NodeNum, PairConvergence, Span, SyncStatus};
 use axum::Json;
 use axum::body::Body;
 use axum::extract::State;
@@ -221,11 +221,11 @@ impl From<ChunkState> for ChunkBody {
     }
 }
 
-fn copy_status(agreement: Agreement) -> CopyStatus {
+fn copy_status(agreement: SyncStatus) -> CopyStatus {
     match agreement {
-        Agreement::Equal => CopyStatus::Equal,
-        Agreement::Differs => CopyStatus::Differs,
-        Agreement::Unknown => CopyStatus::Unknown,
+        SyncStatus::Equal => CopyStatus::Equal,
+        SyncStatus::Differs => CopyStatus::Differs,
+        SyncStatus::Unknown => CopyStatus::Unknown,
     }
 }
 
@@ -247,8 +247,8 @@ mod tests {
 
     use super::*;
 
-    fn convergence(agreements: &[Agreement], keys: &[&[u8]]) -> PairConvergence {
-        let chunk = |(n, agreement): (usize, &Agreement)| ChunkState {
+    fn convergence(agreements: &[SyncStatus], keys: &[&[u8]]) -> PairConvergence {
+        let chunk = |(n, agreement): (usize, &SyncStatus)| ChunkState {
             chunk: n as u8,
             agreement: *agreement,
             since_ms: 7,
@@ -271,7 +271,7 @@ mod tests {
 
     #[test]
     fn pair_detail_follows_compare_depth() {
-        use Agreement::{Differs, Equal};
+        use SyncStatus::{Differs, Equal};
         let chunks = json!([
             {"chunk": 0, "status": "equal", "since_ms": 7, "equal_up_to_ms": null},
             {"chunk": 1, "status": "differs", "since_ms": 7, "equal_up_to_ms": 9},
@@ -295,7 +295,7 @@ mod tests {
 
     #[test]
     fn one_difference_outweighs_unknown_and_equal_pairs() {
-        use Agreement::{Differs, Equal, Unknown};
+        use SyncStatus::{Differs, Equal, Unknown};
         let status = |pairs: Vec<Result<PairConvergence, String>>| {
             body(pairs, CompareDepth::Deep)["status"].clone()
         };

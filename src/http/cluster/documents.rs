@@ -143,7 +143,7 @@ fn current_change(topology: &Topology) -> Option<RingChangeBody> {
 
 impl From<RingView> for RingBody {
     fn from(view: RingView) -> Self {
-        let spread = view.spread();
+        let spread = view.slot_distribution();
         let topology = view.topology;
         let slot = |slot: Slot| SlotBody {
             slot: slot.to_string(),

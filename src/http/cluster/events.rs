@@ -88,7 +88,7 @@ async fn events(
         return Ok((vary, Json(body)).into_response());
     }
 
-    let permit = api.stream_limit.try_take(&client, 1);
+    let permit = api.event_stream_limit.try_take(&client, 1);
     let permit =
         permit.ok_or_else(|| Problem::new(Code::Overloaded, "too many event streams are open"))?;
 

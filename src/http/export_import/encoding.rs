@@ -5,7 +5,7 @@ use bytes::Bytes;
 use crate::http::problem::{Code, Problem};
 
 /// The number of bytes needed to detect the encoding.
-const DETECTION_BYTES: usize = 4;
+const ENCODING_DETECTION_BYTES: usize = 4;
 
 #[derive(Clone, Copy, Debug)]
 enum TextEncoding {
@@ -51,7 +51,7 @@ impl TextDecoder {
             }
             None => {
                 self.pending_bytes.extend_from_slice(&chunk);
-                if self.pending_bytes.len() < DETECTION_BYTES && !at_eof {
+                if self.pending_bytes.len() < ENCODING_DETECTION_BYTES && !at_eof {
                     return Ok(Bytes::new());
                 }
 

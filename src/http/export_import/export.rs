@@ -14,7 +14,7 @@ use axum::http::{HeaderMap, Uri};
 use axum::response::Response;
 use bytes::Bytes;
 
-use super::writer::{HEADER, write_csv_row};
+use super::writer::{CSV_HEADER, write_csv_row};
 use super::{CSV, FORMAT, NDJSON, TransferFormat};
 use crate::http::Api;
 use crate::http::kv::list::{CURSOR, encode_cursor};
@@ -90,11 +90,17 @@ pub(super) async fn export(
 
     let (content_type, header) = match format {
         TransferFormat::Ndjson => (NDJSON, &b""[..]),
-        TransferFormat::Csv => ("text/csv; charset=utf-8; header=present", HEADER),
+        TransferFormat::Csv => ("text/csv; charset=utf-8; header=present", CSV_HEADER),
     };
     let summary = ExportEndBody { strict: true, ..ExportEndBody::default() };
-    let writer =
-        RecordWriter { format, header, summary, is_part, bytes: 0, missing_slots: SlotSet::NONE };
+    let writer = RecordWriter {
+        format,
+        header,
+        summary,
+        is_part,
+        bytes_written: 0,
+        missing_slots: SlotSet::NONE,
+    };
     stream_pages(&api, &client, request, PAGE_TIMEOUTS, content_type, writer).await
 }
 
@@ -139,7 +145,7 @@ struct RecordWriter {
     header: &'static [u8],
     summary: ExportEndBody,
     is_part: bool,
-    bytes: usize,
+    bytes_written: usize,
     missing_slots: SlotSet,
 }
 
@@ -177,9 +183,11 @@ impl PageWriter for RecordWriter {
             self.write_record(item, lines)?;
         }
 
-        self.bytes += lines.len();
+        self.bytes_written += lines.len();
         self.missing_slots = self.missing_slots.iter().chain(page.missing.iter()).collect();
-        if self.is_part && (self.summary.keys >= KEYS_PER_PART || self.bytes >= BYTES_PER_PART) {
+        if self.is_part
+            && (self.summary.keys >= KEYS_PER_PART || self.bytes_written >= BYTES_PER_PART)
+        {
             self.summary.next = page.next.as_deref().map(encode_cursor);
         }
         Ok(())

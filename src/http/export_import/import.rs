@@ -30,7 +30,7 @@ use tokio::time::sleep;
 
 use super::key_columns::{KEY_COLUMNS, KeyColumns};
 use super::line::{LineError, LineFields, ParsedLine};
-use super::recognition::BodyRecords;
+use super::recognition::BodyRecordReader;
 use super::result::ImportTally;
 use super::{FORMAT, LINE_BYTES_MAX, TransferFormat, line_bytes_max};
 use crate::http::problem::{Code, Problem};
@@ -144,7 +144,7 @@ pub(super) async fn import(State(api): Api, request: Request) -> Result<Json<Imp
     let is_admin = token_holder.as_ref().is_none_or(|TokenHolder(token)| token.grants.admin);
     let mut source = ImportSource {
         body,
-        records: BodyRecords::new(format, LINE_BYTES_MAX).with_key_columns(params.key_column),
+        records: BodyRecordReader::new(format, LINE_BYTES_MAX).with_key_columns(params.key_column),
         assigns_new_versions: restamp,
         prefix: params.prefix.unwrap_or_default(),
         api: &api,
@@ -238,7 +238,7 @@ struct ImportLines(Vec<u8>);
 /// Yields the valid lines of a request body, and records the invalid ones in the tally.
 struct ImportSource<'a> {
     body: Body,
-    records: BodyRecords,
+    records: BodyRecordReader,
     /// Whether the lines are written as new versions.
     assigns_new_versions: bool,
     prefix: Bytes,
@@ -286,7 +286,7 @@ impl ImportSource<'_> {
     /// Fails if the rest of the body cannot be read.
     async fn preview(&mut self, options: Options) -> Result<(), ImportError<Problem>> {
         while let Some(line) = self.next_line().await.map_err(ImportError::Source)? {
-            match self.api.node.needs_admin(&line, options).map(LineResult::Refused) {
+            match self.api.node.refusal_unless_admin(&line, options).map(LineResult::Refused) {
                 Some(refusal) => {
                     self.tally.lock().record_write_result(line.number, &line.key, refusal)
                 }

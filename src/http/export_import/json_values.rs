@@ -11,7 +11,7 @@ use super::line::{LineError, NumberedLine};
 use super::ndjson::line_too_long_error;
 
 #[derive(Debug)]
-pub(super) struct JsonValues {
+pub(super) struct JsonRecordReader {
     /// Whether the records are in an array inside an object. The rest of that object is skipped.
     has_wrapper: bool,
     line_bytes_max: usize,
@@ -23,14 +23,14 @@ pub(super) struct JsonValues {
     first_line: u64,
     line_number: u64,
     scanner: JsonScanner,
-    wrapper: EtcdWrapper,
+    wrapper: EtcdMoreFlagScanner,
     key_columns: Option<KeyColumns>,
 }
 
 /// Scans the object around etcd's records for `"more": true`, which means that etcd left out some
 /// keys. If a file contains several pages of results, only the last page's flag counts.
 #[derive(Clone, Copy, Debug, Default)]
-struct EtcdWrapper {
+struct EtcdMoreFlagScanner {
     /// The number of open braces.
     depth: usize,
     /// How many bytes of [`Self::MORE_FLAG`] have matched so far.
@@ -38,7 +38,7 @@ struct EtcdWrapper {
     has_more: bool,
 }
 
-impl EtcdWrapper {
+impl EtcdMoreFlagScanner {
     const MORE_FLAG: &[u8] = b"\"more\":true";
 
     fn scan_byte(&mut self, byte: u8) {
@@ -134,7 +134,7 @@ impl JsonScanner {
     }
 }
 
-impl JsonValues {
+impl JsonRecordReader {
     pub(super) fn new(has_wrapper: bool, start: Bytes, line_bytes_max: usize) -> Self {
         Self {
             has_wrapper,
@@ -145,7 +145,7 @@ impl JsonValues {
             first_line: 1,
             line_number: 1,
             scanner: JsonScanner::default(),
-            wrapper: EtcdWrapper::default(),
+            wrapper: EtcdMoreFlagScanner::default(),
             key_columns: None,
         }
     }
@@ -246,9 +246,9 @@ mod tests {
     /// Parses `body` in chunks of the given size. Returns each record's line number and key, and
     /// whether the body is incomplete.
     fn parse(body: &str, has_wrapper: bool, chunk: usize) -> (ParsedRecords, bool) {
-        let mut values = JsonValues::new(has_wrapper, Bytes::new(), 100);
+        let mut values = JsonRecordReader::new(has_wrapper, Bytes::new(), 100);
         let mut parsed = Vec::new();
-        let mut take = |values: &mut JsonValues, at_eof| {
+        let mut take = |values: &mut JsonRecordReader, at_eof| {
             while let Some((number, record)) = values.next_record(at_eof) {
                 let key = record.map(|fields| fields.key.or(fields.key_base64));
                 parsed.push((number, key.map_err(|error| error.code)));

@@ -175,7 +175,7 @@ impl LineFields {
         let value = self.value(key, bodies, version.is_some())?;
         match version {
             Some(version) => self.versioned_entry(version, value),
-            None => self.new_write(value),
+            None => self.into_unversioned_entry(value),
         }
     }
 
@@ -287,7 +287,7 @@ impl LineFields {
     }
 
     /// Builds a record that will be assigned a new version.
-    fn new_write(self, value: Option<Bytes>) -> Result<ImportEntry, LineError> {
+    fn into_unversioned_entry(self, value: Option<Bytes>) -> Result<ImportEntry, LineError> {
         if self.written.is_some() {
             return Err(LineError::invalid("written: must not be sent without a version"));
         }

@@ -9,25 +9,25 @@ use super::line::{LineError, NumberedLine};
 use crate::http::problem::Code;
 
 #[derive(Debug)]
-pub(super) struct NdjsonLines {
+pub(super) struct NdjsonLineReader {
     buffer: BytesMut,
     /// How much of `buffer` has already been searched for a newline.
     searched_bytes: usize,
     line_bytes_max: usize,
     line_number: u64,
     /// Whether we are discarding the rest of an oversized line.
-    is_skipping: bool,
+    is_skipping_long_line: bool,
     key_columns: Option<KeyColumns>,
 }
 
-impl NdjsonLines {
+impl NdjsonLineReader {
     pub(super) fn new(line_bytes_max: usize) -> Self {
         Self {
             buffer: BytesMut::new(),
             searched_bytes: 0,
             line_bytes_max,
             line_number: 0,
-            is_skipping: false,
+            is_skipping_long_line: false,
             key_columns: None,
         }
     }
@@ -49,7 +49,7 @@ impl NdjsonLines {
     pub(super) fn next_line(&mut self, at_eof: bool) -> Option<NumberedLine> {
         loop {
             let (line, is_complete) = self.split_line(at_eof)?;
-            let was_skipping = std::mem::replace(&mut self.is_skipping, !is_complete);
+            let was_skipping = std::mem::replace(&mut self.is_skipping_long_line, !is_complete);
             if was_skipping {
                 continue;
             }
@@ -105,9 +105,9 @@ mod tests {
         chunk: usize,
         line_bytes_max: usize,
     ) -> Vec<(u64, Result<Option<String>, Code>)> {
-        let mut lines = NdjsonLines::new(line_bytes_max);
+        let mut lines = NdjsonLineReader::new(line_bytes_max);
         let mut parsed = Vec::new();
-        let mut take = |lines: &mut NdjsonLines, at_eof| {
+        let mut take = |lines: &mut NdjsonLineReader, at_eof| {
             while let Some((line_number, line)) = lines.next_line(at_eof) {
                 parsed
                     .push((line_number, line.map(|fields| fields.key).map_err(|error| error.code)));

@@ -5,12 +5,12 @@ use serde::de::IgnoredAny;
 use serde_json::Deserializer;
 
 use super::TransferFormat;
-use super::csv::{CsvLayout, CsvRows};
+use super::csv::{CsvLayout, CsvRowReader};
 use super::encoding::TextDecoder;
-use super::json_values::JsonValues;
+use super::json_values::JsonRecordReader;
 use super::key_columns::{KeyColumns, ROW_BYTES_MAX, SeenKeys};
 use super::line::NumberedLine;
-use super::ndjson::NdjsonLines;
+use super::ndjson::NdjsonLineReader;
 use crate::http::problem::{Code, Problem};
 
 /// How much of the body to buffer, at most, before deciding on its format.
@@ -187,13 +187,13 @@ fn has_json_line(start: &[u8]) -> bool {
 
 /// The parser that splits the body into records.
 enum RecordSplitter {
-    JsonLines(NdjsonLines),
-    JsonValues(JsonValues),
-    Csv(Box<CsvRows>),
+    JsonLines(NdjsonLineReader),
+    JsonValues(JsonRecordReader),
+    Csv(Box<CsvRowReader>),
 }
 
 /// An incremental parser for all supported import formats.
-pub(super) struct BodyRecords {
+pub(super) struct BodyRecordReader {
     declared_format: Option<TransferFormat>,
     line_bytes_max: usize,
     decoder: TextDecoder,
@@ -202,14 +202,14 @@ pub(super) struct BodyRecords {
     detection_attempts: usize,
     /// Detection is retried once the buffer is this long. The threshold doubles each time, so
     /// that a body that arrives in tiny chunks does not take quadratic time.
-    detection_threshold: usize,
+    retry_detection_at_bytes: usize,
     splitter: Option<RecordSplitter>,
     format_description: String,
     key_columns: Option<KeyColumns>,
     seen_keys: SeenKeys,
 }
 
-impl BodyRecords {
+impl BodyRecordReader {
     /// Creates a parser. `declared_format` comes from the query or the `Content-Type` header.
     pub(super) fn new(declared_format: Option<TransferFormat>, line_bytes_max: usize) -> Self {
         Self {
@@ -218,7 +218,7 @@ impl BodyRecords {
             decoder: TextDecoder::default(),
             detection_buffer: BytesMut::new(),
             detection_attempts: 0,
-            detection_threshold: 1,
+            retry_detection_at_bytes: 1,
             splitter: None,
             format_description: String::new(),
             key_columns: None,
@@ -250,10 +250,10 @@ impl BodyRecords {
                 let has_line =
                     text.contains(&b'\n') && self.detection_attempts < EAGER_DETECTIONS_MAX;
                 let has_grown = self.detection_buffer.len()
-                    >= self.detection_threshold.min(DETECTION_BYTES_MAX);
+                    >= self.retry_detection_at_bytes.min(DETECTION_BYTES_MAX);
                 if at_eof || has_line || has_grown {
                     self.detection_attempts += 1;
-                    self.detection_threshold = 2 * self.detection_buffer.len();
+                    self.retry_detection_at_bytes = 2 * self.detection_buffer.len();
                     self.select_parser(at_eof)?;
                 }
             }
@@ -281,19 +281,19 @@ impl BodyRecords {
         let line_bytes_max = self.line_bytes_max;
         self.splitter = Some(match layout {
             BodyLayout::JsonLines => {
-                let mut lines = NdjsonLines::new(line_bytes_max).with_key_columns(key_columns);
+                let mut lines = NdjsonLineReader::new(line_bytes_max).with_key_columns(key_columns);
                 lines.push(&start);
                 RecordSplitter::JsonLines(lines)
             }
             BodyLayout::Json | BodyLayout::ConsulJson => {
-                let values = JsonValues::new(false, start, line_bytes_max);
+                let values = JsonRecordReader::new(false, start, line_bytes_max);
                 RecordSplitter::JsonValues(values.with_key_columns(key_columns))
             }
             BodyLayout::EtcdJson => {
-                RecordSplitter::JsonValues(JsonValues::new(true, start, line_bytes_max))
+                RecordSplitter::JsonValues(JsonRecordReader::new(true, start, line_bytes_max))
             }
             BodyLayout::Csv(layout) => {
-                RecordSplitter::Csv(Box::new(CsvRows::new(layout, start, line_bytes_max)))
+                RecordSplitter::Csv(Box::new(CsvRowReader::new(layout, start, line_bytes_max)))
             }
         });
         Ok(())
@@ -352,7 +352,7 @@ mod tests {
         declared_format: Option<TransferFormat>,
         chunk: usize,
     ) -> (String, Vec<String>) {
-        let mut records = BodyRecords::new(declared_format, 1000);
+        let mut records = BodyRecordReader::new(declared_format, 1000);
         let mut keys = Vec::new();
 
         let chunks = body.chunks(chunk).map(|chunk| (Bytes::copy_from_slice(chunk), false));
@@ -405,7 +405,7 @@ mod tests {
     #[test]
     fn first_record_does_not_wait_for_the_next() {
         for (header, record) in [("", "{\"key\":\"a\"}\n"), ("key,value\n", "a,1\n")] {
-            let mut records = BodyRecords::new(None, 1000);
+            let mut records = BodyRecordReader::new(None, 1000);
             records.push(Bytes::from(header), false).unwrap();
             assert!(records.next_record(false).is_none());
             let (start, rest) = record.split_at(record.len() - 1);
@@ -438,7 +438,8 @@ mod tests {
     #[test]
     fn body_in_no_known_format_is_rejected() {
         let detail = |body: &[u8]| {
-            let problem = BodyRecords::new(None, 1000).push(Bytes::copy_from_slice(body), true);
+            let problem =
+                BodyRecordReader::new(None, 1000).push(Bytes::copy_from_slice(body), true);
             problem.unwrap_err().detail().to_owned()
         };
 
@@ -446,7 +447,7 @@ mod tests {
         assert!(detail(b"\x1f\x8b\x08\0").contains("gunzip"));
         assert!(detail(b"\0\0bolt\n").contains("binary file"));
         assert!(detail(b"city,Fes\n").contains("line 1 is \"city,Fes\""));
-        let long = BodyRecords::new(None, 1000).push(vec![b'x'; 100_000].into(), false);
+        let long = BodyRecordReader::new(None, 1000).push(vec![b'x'; 100_000].into(), false);
         assert!(long.unwrap_err().detail().contains("a header row"));
     }
 }

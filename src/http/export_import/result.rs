@@ -143,7 +143,7 @@ impl From<LineRefusal> for LineError {
     fn from(refusal: LineRefusal) -> Self {
         let code = match refusal {
             LineRefusal::Ahead { .. } | LineRefusal::NeedsAdmin { .. } => Code::ClockSkew,
-            LineRefusal::CountNeedsAdmin => Code::NotAllowed,
+            LineRefusal::VersionCounterNeedsAdmin => Code::NotAllowed,
             LineRefusal::TooLarge => Code::ValueTooLarge,
             LineRefusal::ValueConflict => Code::VersionConflict,
             LineRefusal::ExpiryTooFar | LineRefusal::Damaged => Code::BadLine,

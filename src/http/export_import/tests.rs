@@ -5,15 +5,15 @@ use std::time::Duration;
 use a3_node::kv::import::ImportEntry;
 use a3_node::listing::ListedKey;
 use a3_types::{
-    Content, ContentType, Hlc, Key, NewContent, Record, RecordInfo, Ttl, Version, Writer,
+    Content, ContentType, Hlc, Key, NewContent, Record, RecordInfo, Ttl, Version, WriterId,
 };
 use bytes::Bytes;
 use proptest::prelude::*;
 
-use super::csv::{CsvLayout, CsvRows};
+use super::csv::{CsvLayout, CsvRowReader};
 use super::line::{LineError, LineFields, ParsedLine};
-use super::ndjson::NdjsonLines;
-use super::writer::{HEADER, write_csv_row};
+use super::ndjson::NdjsonLineReader;
+use super::writer::{CSV_HEADER, write_csv_row};
 use super::*;
 use crate::http::kv::list_documents::write_line;
 use crate::http::options::Options;
@@ -32,7 +32,7 @@ fn bodies() -> BodyBudget {
 }
 
 fn json(line: &str) -> Result<ParsedLine, LineError> {
-    let mut lines = NdjsonLines::new(100_000);
+    let mut lines = NdjsonLineReader::new(100_000);
     lines.push(&Bytes::copy_from_slice(line.as_bytes()));
     lines
         .next_line(true)
@@ -49,7 +49,7 @@ fn entry(line: &str) -> ImportEntry {
 }
 
 fn version_at(hlc: u64, rmw: u32) -> Version {
-    Version { hlc: Hlc(hlc), writer: Writer(7), rmw }
+    Version { hlc: Hlc(hlc), writer: WriterId(7), rmw }
 }
 
 #[test]
@@ -210,7 +210,7 @@ fn large_values_of_escaped_characters_round_trip() {
             ListedKey { key: key.clone(), outline: Some(RecordInfo::from_record(&record, true)) };
         write_line(&RecordLine::from(&item), &mut line);
 
-        let mut lines = NdjsonLines::new(line_bytes_max(bodies.largest_value_bytes()));
+        let mut lines = NdjsonLineReader::new(line_bytes_max(bodies.largest_value_bytes()));
         lines.push(&Bytes::from(line));
         assert_eq!(
             exact_record(
@@ -239,9 +239,9 @@ fn exported_row(key: &str, value: &str, content_type: Option<&str>) -> (Key, Rec
 }
 
 fn imported_row(row: &str) -> Result<ParsedLine, LineError> {
-    let body = Bytes::from([HEADER, row.as_bytes()].concat());
+    let body = Bytes::from([CSV_HEADER, row.as_bytes()].concat());
     let layout = CsvLayout::detect(&body, true, None).unwrap().unwrap();
-    let mut rows = CsvRows::new(layout, body, 100_000);
+    let mut rows = CsvRowReader::new(layout, body, 100_000);
     rows.next_row(true).unwrap().1.and_then(|fields| fields.parse(b"", false, &bodies()))
 }
 
@@ -320,7 +320,7 @@ fn records() -> impl Strategy<Value = (Key, Record)> {
         .prop_map(|(key, value, kind, ttl, hlc, rmw, plain)| {
             let key = Key::new(key).unwrap();
             let rmw = if plain { 0 } else { u32::from(rmw | 1) + 1 };
-            let version = Version { hlc: Hlc(hlc), writer: Writer(3), rmw };
+            let version = Version { hlc: Hlc(hlc), writer: WriterId(3), rmw };
             let written = if plain { Hlc(hlc) } else { Hlc(hlc + 77) };
             let content_type = kind.and_then(|kind| {
                 crate::http::request::parameter::VALUE_TYPE.read(kind.as_bytes()).unwrap()
@@ -348,7 +348,7 @@ proptest! {
         all in prop::collection::vec(records(), 1..6), chunk in 1usize..5000,
     ) {
         let mut lines = Vec::new();
-        let mut rows = HEADER.to_vec();
+        let mut rows = CSV_HEADER.to_vec();
         for (key, record) in &all {
             let item = ListedKey { key: key.clone(), outline: Some(RecordInfo::from_record(record, true)) };
             write_line(&RecordLine::from(&item), &mut lines);
@@ -359,7 +359,7 @@ proptest! {
         let longest = line_bytes_max(VALUE_BYTES_MAX);
         let bodies = bodies();
 
-        let mut read = NdjsonLines::new(longest);
+        let mut read = NdjsonLineReader::new(longest);
         let mut found = Vec::new();
         for chunk in lines.chunks(chunk) {
             read.push(&Bytes::copy_from_slice(chunk));
@@ -371,10 +371,10 @@ proptest! {
         prop_assert_eq!(found.pop(), Some(ParsedLine::ExportEnd));
         prop_assert_eq!(found.into_iter().map(exact_record).collect::<Vec<_>>(), all.clone());
 
-        let layout = CsvLayout::detect(HEADER, true, None).unwrap().unwrap();
-        let mut read = CsvRows::new(layout, Bytes::from_static(HEADER), longest);
+        let layout = CsvLayout::detect(CSV_HEADER, true, None).unwrap().unwrap();
+        let mut read = CsvRowReader::new(layout, Bytes::from_static(CSV_HEADER), longest);
         let mut found = Vec::new();
-        for chunk in rows[HEADER.len()..].chunks(chunk) {
+        for chunk in rows[CSV_HEADER.len()..].chunks(chunk) {
             read.push(Bytes::copy_from_slice(chunk));
             while let Some((_, fields)) = read.next_row(false) {
                 found.push(exact_record(fields.unwrap().parse(b"", false, &bodies).unwrap()));

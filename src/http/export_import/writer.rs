@@ -19,7 +19,7 @@ use crate::rest::encode_key;
 use crate::rest::records::RecordLine;
 
 /// The header row of a CSV export.
-pub(super) const HEADER: &[u8] =
+pub(super) const CSV_HEADER: &[u8] =
     b"key,key_base64,version,written,value,value_base64,content_type,expires_at_ms,checksum\r\n";
 /// Characters that start a formula. In some locales, Excel also accepts the full-width forms.
 const FORMULA_PREFIXES: [char; 2] = ['=', '\u{ff1d}'];
@@ -46,7 +46,7 @@ impl<'a> From<&'a ListedKey> for RecordLine<'a> {
         let (key, key_base64) = encode_key(item.key.as_bytes());
         let outline = item.outline.as_ref();
         let value = outline.map(|outline| outline.value.as_deref().unwrap_or_default());
-        let text = value.and_then(|value| text::as_text(value, text::json_escaped_len));
+        let text = value.and_then(|value| text::as_text_if_compact(value, text::json_escaped_len));
         let binary = if text.is_none() { value } else { None };
 
         Self {
@@ -74,7 +74,7 @@ pub(super) fn write_csv_row(item: &ListedKey, rows: &mut Vec<u8>) -> bool {
         _ => ("", BASE64_STANDARD.encode(item.key.as_bytes())),
     };
     let bytes = outline.value.as_deref().unwrap_or_default();
-    let (value, value_base64) = match text::as_text(bytes, csv_encoded_len) {
+    let (value, value_base64) = match text::as_text_if_compact(bytes, csv_encoded_len) {
         Some(text) if !has_formula(text) => (text, String::new()),
         _ => ("", BASE64_STANDARD.encode(bytes)),
     };

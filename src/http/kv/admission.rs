@@ -21,7 +21,7 @@ use crate::http::request::shares::{Requester, Share, SharedLimit};
 /// The size of the shortest possible batch operation.
 const OPERATION_BYTES_MIN: usize = r#"{"op":"get","key":"k"},"#.len();
 /// How long a large write or response waits for its permit, unless the request has a timeout.
-pub(super) const LARGE_PERMIT_TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const LARGE_TRANSFER_ADMISSION_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]
 pub(in crate::http) struct AdmissionControl {
@@ -82,7 +82,7 @@ impl AdmissionControl {
         key: &Key,
         timeout: Option<Duration>,
     ) -> Result<Permit, Problem> {
-        self.admit_small(client, timeout, self.default_timeout(Some(key))).await
+        self.admit_small_request(client, timeout, self.default_timeout(Some(key))).await
     }
 
     /// Waits for a write permit. Small writes are limited by their number, and large writes by
@@ -97,10 +97,10 @@ impl AdmissionControl {
     ) -> Result<Permit, Problem> {
         if bytes <= SMALL_VALUE_BYTES_MAX {
             let default_timeout = self.extend_for_backlog(self.default_timeout(Some(key)));
-            return self.admit_small(client, timeout, default_timeout).await;
+            return self.admit_small_request(client, timeout, default_timeout).await;
         }
 
-        let mut deadline = Instant::now() + timeout.unwrap_or(LARGE_PERMIT_TIMEOUT);
+        let mut deadline = Instant::now() + timeout.unwrap_or(LARGE_TRANSFER_ADMISSION_TIMEOUT);
         let share = self
             .write_bytes_limit
             .reserve(client, bytes, deadline)
@@ -125,7 +125,7 @@ impl AdmissionControl {
         timeout: Option<Duration>,
         default_timeout: Duration,
     ) -> Result<Permit, Problem> {
-        let mut deadline = Instant::now() + timeout.unwrap_or(LARGE_PERMIT_TIMEOUT);
+        let mut deadline = Instant::now() + timeout.unwrap_or(LARGE_TRANSFER_ADMISSION_TIMEOUT);
         let mut large_write = None;
         if bytes > SMALL_VALUE_BYTES_MAX {
             let share = self
@@ -156,7 +156,7 @@ impl AdmissionControl {
         (timeout + transfer_time(self.write_bytes_limit.used())).min(TIMEOUT_MAX.max(timeout))
     }
 
-    async fn admit_small(
+    async fn admit_small_request(
         &self,
         client: &Requester,
         timeout: Option<Duration>,

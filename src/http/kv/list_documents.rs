@@ -124,14 +124,14 @@ pub(in crate::http) fn write_line(body: &impl Serialize, lines: &mut Vec<u8>) {
 
 #[cfg(test)]
 mod tests {
-    use a3_types::{Content, ContentType, Hlc, Key, Record, RecordInfo, Version, Writer};
+    use a3_types::{Content, ContentType, Hlc, Key, Record, RecordInfo, Version, WriterId};
 
     use super::*;
     use crate::rest::records::ListingEndLine;
 
     fn item(key: &[u8], value: Option<&'static [u8]>) -> ListedKey {
         let key = Key::new(key.to_vec()).unwrap();
-        let version = Version::plain(Hlc::from_ms(5), Writer(1));
+        let version = Version::plain(Hlc::from_ms(5), WriterId(1));
         let outline = value.map(|value| {
             let content_type = Some(ContentType::new("text/plain").unwrap());
             let content =

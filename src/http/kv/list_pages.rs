@@ -12,7 +12,7 @@ use super::list_documents::to_problem;
 use crate::http::ApiState;
 use crate::http::problem::Problem;
 use crate::http::request::shares::Requester;
-use crate::http::response::budget::{ResponseMemory, document_bytes};
+use crate::http::response::budget::{ResponseMemory, estimated_json_bytes};
 use crate::http::response::failure::{self, FailedOperation};
 
 pub(super) struct PageReader {
@@ -45,7 +45,7 @@ impl PageReader {
         if self.request.values {
             let deadline =
                 deadline.max(Instant::now() + self.timeout + transfer_time(memory.bytes));
-            let result = Box::pin(node.complete_page(&mut page, deadline)).await;
+            let result = Box::pin(node.fetch_omitted_value(&mut page, deadline)).await;
             result.map_err(|error| failure::failure_problem(FailedOperation::Read, error))?;
         }
         Ok((page, memory))
@@ -53,7 +53,7 @@ impl PageReader {
 
     /// Estimates the size of a page in JSON, including values that have not been fetched yet.
     fn page_bytes(&self, page: &KeyPage) -> usize {
-        let prefixes = page.common_prefixes.iter().map(|prefix| document_bytes(prefix));
+        let prefixes = page.common_prefixes.iter().map(|prefix| estimated_json_bytes(prefix));
         page.items.iter().map(|item| self.item_bytes(item)).chain(prefixes).sum()
     }
 
@@ -65,6 +65,6 @@ impl PageReader {
             },
             _ => 0,
         };
-        document_bytes(item.key.as_bytes()) + value_bytes
+        estimated_json_bytes(item.key.as_bytes()) + value_bytes
     }
 }

@@ -18,7 +18,7 @@ use bytes::Bytes;
 use futures_util::stream::{self, StreamExt};
 use tokio::time::{Instant, sleep};
 
-use super::admission::LARGE_PERMIT_TIMEOUT;
+use super::admission::LARGE_TRANSFER_ADMISSION_TIMEOUT;
 use super::list_documents::write_line;
 use super::list_pages::PageReader;
 use crate::http::ApiState;
@@ -67,7 +67,7 @@ pub(in crate::http) struct PageTimeouts {
     pub(in crate::http) retry_window: Duration,
 }
 
-struct RemainingPages<W> {
+struct PageStreamState<W> {
     reader: PageReader,
     retry_timeout: Duration,
     writer: W,
@@ -98,10 +98,10 @@ pub(in crate::http) async fn stream_pages(
         request,
         timeout: timeouts.per_page,
     };
-    let first_page = reader.read(LARGE_PERMIT_TIMEOUT).await?;
+    let first_page = reader.read(LARGE_TRANSFER_ADMISSION_TIMEOUT).await?;
 
     let request_id = RequestIdCell::default();
-    let pages = RemainingPages {
+    let pages = PageStreamState {
         reader,
         retry_timeout: timeouts.retry_window,
         writer,
@@ -138,7 +138,7 @@ pub(in crate::http) fn check_running(node: &Node) -> Result<(), Problem> {
     Ok(())
 }
 
-impl<W: PageWriter> RemainingPages<W> {
+impl<W: PageWriter> PageStreamState<W> {
     /// Appends the next nonempty page to `lines`. Returns whether more pages follow.
     async fn append_next_page(
         &mut self,
@@ -181,7 +181,7 @@ impl<W: PageWriter> RemainingPages<W> {
 
         loop {
             check_running(node)?;
-            match self.reader.read(LARGE_PERMIT_TIMEOUT).await {
+            match self.reader.read(LARGE_TRANSFER_ADMISSION_TIMEOUT).await {
                 Err(_) if Instant::now() < deadline && !node.is_stopping() => {
                     sleep(RETRY_INTERVAL).await
                 }

@@ -33,12 +33,13 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::problem::{Code, Problem};
-use super::request::body::check_unencoded;
+use super::request::body::reject_content_encoding;
 use super::request::conditions::{ReadConditions, WriteConditions};
 use super::request::digest::check_digests;
 use super::request::key::{KeyInPath, key_from_path};
 use super::request::parameter::{
-    FLAG, LEVEL, PUT_TTL, ParameterKind, PutTtl, REGISTER_LEVEL, TIMEOUT, VALUE_TYPE, string_enum,
+    FLAG, LEVEL, PAXOS_WRITE_LEVEL, PUT_TTL, ParameterKind, PutTtl, TIMEOUT, VALUE_TYPE,
+    string_enum,
 };
 use super::request::query::parameters;
 use super::request::shares::Requester;
@@ -302,7 +303,7 @@ pub(super) async fn put(State(api): Api, request: Request) -> Result<Response, P
     if !conditions.is_empty() || params.ttl == Some(PutTtl::Keep) {
         // This write goes through Paxos, so reject the consistency levels that Paxos does not
         // support.
-        query.take("consistency", &REGISTER_LEVEL);
+        query.take("consistency", &PAXOS_WRITE_LEVEL);
     }
     query.finish()?;
 
@@ -313,13 +314,17 @@ pub(super) async fn put(State(api): Api, request: Request) -> Result<Response, P
         .await?;
     check_digests(&parts.headers, &buffered.bytes).await?;
 
-    let (edit, has_ttl) = put_edit(buffered.bytes.clone(), content_type, params.ttl);
+    let (edit, has_ttl) = edit_for_put(buffered.bytes.clone(), content_type, params.ttl);
     let write = WriteRequest { key, conditions, method: &parts.method, edit, has_ttl };
     write.respond(&api, &parts, params.consistency, params.timeout).await
 }
 
 /// Returns the edit that a PUT makes, and whether the request overrides the default TTL.
-fn put_edit(bytes: Bytes, content_type: Option<ContentType>, ttl: Option<PutTtl>) -> (Edit, bool) {
+fn edit_for_put(
+    bytes: Bytes,
+    content_type: Option<ContentType>,
+    ttl: Option<PutTtl>,
+) -> (Edit, bool) {
     let edit = match ttl.unwrap_or(PutTtl::New(None)) {
         PutTtl::New(ttl) => Edit::Write(NewContent::Value { bytes, content_type, ttl }),
         PutTtl::Keep => Edit::Update { update: Update::Replace { bytes, content_type }, ttl: None },
@@ -356,7 +361,7 @@ pub(super) async fn delete(State(api): Api, request: Request) -> Result<Response
     if !conditions.is_empty() {
         // This write goes through Paxos, so reject the consistency levels that Paxos does not
         // support.
-        query.take("consistency", &REGISTER_LEVEL);
+        query.take("consistency", &PAXOS_WRITE_LEVEL);
     }
     query.finish()?;
 
@@ -374,7 +379,7 @@ fn stored_content_type(parts: &Parts) -> Result<Option<ContentType>, Problem> {
             "partial writes (Content-Range) are not supported; send the whole value",
         ));
     }
-    check_unencoded(headers)?;
+    reject_content_encoding(headers)?;
 
     let mut values = headers.get_all(CONTENT_TYPE).iter();
     let Some(value) = values.next() else { return Ok(None) };

@@ -14,15 +14,15 @@ use super::write::WriteRequest;
 use super::{TIMEOUT_HELP, WRITE_LEVEL_HELP};
 use crate::http::Api;
 use crate::http::problem::{Code, Problem};
-use crate::http::request::body::{BodyBudget, check_unencoded};
+use crate::http::request::body::{BodyBudget, reject_content_encoding};
 use crate::http::request::conditions::WriteConditions;
 use crate::http::request::digest::check_digests;
 use crate::http::request::key::{KeyInPath, key_from_path};
-use crate::http::request::parameter::{FLAG, INTEGER, NEW_TTL, REGISTER_LEVEL, TIMEOUT};
+use crate::http::request::parameter::{FLAG, INTEGER, PAXOS_WRITE_LEVEL, TIMEOUT, TTL_OR_NONE};
 use crate::http::request::query::parameters;
 use crate::http::request::shares::Requester;
 use crate::http::traces::TRACE_HELP;
-use crate::rest::records::{MERGE_PATCH, ReceiptBody};
+use crate::rest::records::{MERGE_PATCH_CONTENT_TYPE, ReceiptBody};
 
 parameters! {
     #[expect(dead_code, reason = "`trace` is only read by the middleware")]
@@ -36,11 +36,11 @@ parameters! {
         max: i64 = INTEGER,
             "The upper bound for `add`. If the result would exceed it, the request returns 409 and \
              nothing is written.";
-        ttl: Option<Ttl> = NEW_TTL,
+        ttl: Option<Ttl> = TTL_OR_NONE,
             "On its own, sets a new time to live starting now, in the same format as for PUT; \
              `none` removes the expiration time. When combined with `add` or a merge patch, it \
              applies only if the request creates the key.";
-        consistency: Level = REGISTER_LEVEL, WRITE_LEVEL_HELP;
+        consistency: Level = PAXOS_WRITE_LEVEL, WRITE_LEVEL_HELP;
         timeout: Duration = TIMEOUT, TIMEOUT_HELP;
         trace: bool = FLAG, TRACE_HELP;
     }
@@ -121,7 +121,8 @@ pub(super) async fn patch(State(api): Api, request: Request) -> Result<Response,
         query.add_error(
             "ttl",
             format!(
-                "missing; a PATCH needs ttl, add, or a body with the Content-Type {MERGE_PATCH}"
+                "missing; a PATCH needs ttl, add, or a body with the Content-Type \
+                 {MERGE_PATCH_CONTENT_TYPE}"
             ),
         );
     }
@@ -142,7 +143,7 @@ pub(super) async fn patch(State(api): Api, request: Request) -> Result<Response,
         }
         (None, true, false) => return Err(Problem::from_code(Code::UnsupportedPatch)),
         (None, true, true) => {
-            check_unencoded(&parts.headers)?;
+            reject_content_encoding(&parts.headers)?;
             Edit::Update {
                 update: parse_merge(buffered.bytes.clone(), &key, &api.body_budget)?,
                 ttl,
@@ -195,5 +196,6 @@ pub(super) fn parse_merge(patch: Bytes, key: &Key, bodies: &BodyBudget) -> Resul
 fn is_merge_patch(headers: &HeaderMap) -> bool {
     let media_type =
         headers.get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok()?.split(';').next());
-    media_type.is_some_and(|media_type| media_type.trim().eq_ignore_ascii_case(MERGE_PATCH))
+    media_type
+        .is_some_and(|media_type| media_type.trim().eq_ignore_ascii_case(MERGE_PATCH_CONTENT_TYPE))
 }

@@ -13,14 +13,14 @@ use axum::response::Response;
 use tokio::time::Instant;
 
 use super::GetParameters;
-use super::admission::LARGE_PERMIT_TIMEOUT;
+use super::admission::LARGE_TRANSFER_ADMISSION_TIMEOUT;
 use super::recording::RecordedOperation;
 use super::watch::WatchPermit;
 use crate::http::problem::{Code, Problem};
 use crate::http::request::conditions::ReadConditions;
 use crate::http::request::key::key_from_path;
 use crate::http::request::shares::Requester;
-use crate::http::response::budget::document_bytes;
+use crate::http::response::budget::estimated_json_bytes;
 use crate::http::response::failure::{FailedOperation, failure_problem};
 use crate::http::server::access::LongPollResponse;
 use crate::http::{ApiState, response};
@@ -32,14 +32,15 @@ pub(super) async fn read_value(
 ) -> Result<Response, Problem> {
     let key = key_from_path(parts.uri.path())?;
     let mut conditions = ReadConditions::from_headers(&parts.headers)?;
-    conditions.translate_dates(|second| api.node.timestamp_at(second));
+    conditions.resolve_dates_to_timestamps(|second| api.node.timestamp_at(second));
     let client = Requester::from_extensions(&parts.extensions);
     let level = params.consistency.unwrap_or_default();
-    let form = ReadForm::from_request(parts, &params);
+    let form = ReadResponseKind::from_request(parts, &params);
 
     // Read the key, either right away or once it has changed.
     let wait = params.wait.unwrap_or_default();
-    let deadline = Instant::now() + wait + params.timeout.unwrap_or(LARGE_PERMIT_TIMEOUT);
+    let deadline =
+        Instant::now() + wait + params.timeout.unwrap_or(LARGE_TRANSFER_ADMISSION_TIMEOUT);
     let get = || Get { key: key.clone(), level, deadline, purpose: form.purpose() };
     let read = || read_with_permit(api, &client, get(), params.timeout);
     let found = match params.wait {
@@ -54,7 +55,7 @@ pub(super) async fn read_value(
         .response_budget
         .reserve_or_reread(&client, found, read, response_bytes, deadline)
         .await?;
-    let record_view = form == ReadForm::Record;
+    let record_view = form == ReadResponseKind::Record;
     let mut response = response::read_response(
         &key,
         &found,
@@ -64,7 +65,7 @@ pub(super) async fn read_value(
     );
 
     // A range only needs memory for the part that is sent.
-    if form == ReadForm::Range
+    if form == ReadResponseKind::Range
         && response.status() == StatusCode::OK
         && let Some(record) = &found.record
     {
@@ -83,7 +84,7 @@ pub(super) async fn read_value(
 
 /// What a GET or HEAD request wants in its response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum ReadForm {
+enum ReadResponseKind {
     Value,
     /// The part of the value that the `Range` header selects.
     Range,
@@ -92,7 +93,7 @@ enum ReadForm {
     Record,
 }
 
-impl ReadForm {
+impl ReadResponseKind {
     fn from_request(parts: &Parts, params: &GetParameters) -> Self {
         if params.view.is_some() {
             Self::Record
@@ -118,7 +119,7 @@ impl ReadForm {
         match self {
             Self::Value | Self::Range => found.value().len(),
             Self::HeadersOnly => 0,
-            Self::Record => document_bytes(found.value()),
+            Self::Record => estimated_json_bytes(found.value()),
         }
     }
 }
@@ -159,7 +160,7 @@ pub(super) async fn look_up(
     level: Level,
     timeout: Option<Duration>,
 ) -> Result<ReadResult, Problem> {
-    let deadline = Instant::now() + timeout.unwrap_or(LARGE_PERMIT_TIMEOUT);
+    let deadline = Instant::now() + timeout.unwrap_or(LARGE_TRANSFER_ADMISSION_TIMEOUT);
     let get = Get { key: key.clone(), level, deadline, purpose: ReadPurpose::Range };
     Box::pin(read_with_permit(api, client, get, timeout)).await
 }

@@ -31,7 +31,7 @@ impl<'a> RecordedOperation<'a> {
                 let kind = Some(if is_delete { WriteKind::Delete } else { WriteKind::Put });
                 Self {
                     kind,
-                    ..Self::begin(api, &put.key, || plain_request(&put.content, put.level))
+                    ..Self::begin(api, &put.key, || plain_write_request(&put.content, put.level))
                 }
             }
             Write::Conditional(put) => {
@@ -161,7 +161,7 @@ fn client_request(action: RequestAction<'_>, level: Level, ttl: Option<Ttl>) -> 
     }
 }
 
-fn plain_request(content: &NewContent, level: Level) -> ClientRequest<'_> {
+fn plain_write_request(content: &NewContent, level: Level) -> ClientRequest<'_> {
     match content {
         NewContent::Value { bytes, ttl, .. } => {
             client_request(RequestAction::Put(Excerpt::from_value(bytes)), level, *ttl)
@@ -172,7 +172,7 @@ fn plain_request(content: &NewContent, level: Level) -> ClientRequest<'_> {
 
 fn edit_request(edit: &Edit) -> ClientRequest<'_> {
     match edit {
-        Edit::Write(content) => plain_request(content, Level::Linearizable),
+        Edit::Write(content) => plain_write_request(content, Level::Linearizable),
         Edit::Touch { ttl } => client_request(RequestAction::Touch, Level::Linearizable, *ttl),
         Edit::Update { update, ttl } => {
             let action = match update {

@@ -34,7 +34,7 @@ use super::GetParameters;
 use super::read::{look_up, read_value};
 use super::write::execute_write;
 use crate::http::problem::{Code, Problem};
-use crate::http::request::body::check_unencoded;
+use crate::http::request::body::reject_content_encoding;
 use crate::http::request::conditions::WriteConditions;
 use crate::http::request::digest::check_digests;
 use crate::http::request::key::{self, KeyInPath, key_from_path};
@@ -114,7 +114,7 @@ async fn store_state(State(api): Api, request: Request) -> Result<Response, Prob
     let (parts, body) = request.into_parts();
     let state = TerraformState::from_request(&api, &parts)?;
 
-    check_unencoded(&parts.headers)?;
+    reject_content_encoding(&parts.headers)?;
     let buffered = api.body_budget.read_tfstate(&state.client, &state.key, body).await?;
     check_digests(&parts.headers, &buffered.bytes).await?;
     check_state(&buffered.bytes)?;

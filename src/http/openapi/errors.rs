@@ -24,16 +24,16 @@ const COMMON_ERRORS: &[(u16, &str)] = &[
     ),
 ];
 const NOT_FOUND: (u16, &str) = (404, "The API has no such path.");
-const NO_OPERATION: (u16, &str) = (404, "The operation was not found on this node.");
-const NO_TRACE: (u16, &str) = (404, "The trace was not found on this node.");
-const NO_TOKEN: (u16, &str) = (404, "The token was not found, so nothing was revoked.");
-const NO_MEMBER: (u16, &str) = (404, "The member was not found.");
+const OPERATION_NOT_FOUND: (u16, &str) = (404, "The operation was not found on this node.");
+const TRACE_NOT_FOUND: (u16, &str) = (404, "The trace was not found on this node.");
+const TOKEN_NOT_FOUND: (u16, &str) = (404, "The token was not found, so nothing was revoked.");
+const MEMBER_NOT_FOUND: (u16, &str) = (404, "The member was not found.");
 const NO_CA: (u16, &str) = (
     409,
     "`no-cluster-ca`: the cluster has no CA, so clients need no access tokens. `too-many-tokens`: \
      the token limit has been reached, so revoke unused tokens first.",
 );
-const NO_CHANGE: (u16, &str) = (404, "No topology change is in progress.");
+const NO_CHANGE_IN_PROGRESS: (u16, &str) = (404, "No topology change is in progress.");
 const CHANGE_REJECTED: (u16, &str) = (
     409,
     "The change was not started. `change-under-way`: another change is in progress. \
@@ -49,7 +49,7 @@ const WATCH_GONE: (u16, &str) = (
     "Some changes since the cursor are no longer available. Start a new watch and then list the \
      keys.",
 );
-const NO_VALUE: (u16, &str) = (
+const KEY_NOT_FOUND: (u16, &str) = (
     404,
     "The key has no value. If the value was deleted or has expired, a read also returns \
      `A3-Deleted: true` and `A3-Version`.",
@@ -87,7 +87,7 @@ pub(super) const LOCKED: (u16, &str) =
 const IDEMPOTENCY_KEY_REUSED: (u16, &str) =
     (422, "The Idempotency-Key was already used for a different request. Nothing was written.");
 const DISK_FULL: (u16, &str) = (507, "The replicas are out of disk space.");
-const NO_DISK_SPACE: (u16, &str) =
+const NO_SPACE_FOR_BACKUP: (u16, &str) =
     (507, "The node does not have enough disk space for a copy of the database.");
 const TOO_LARGE: (u16, &str) = (413, "The value is too large. `detail` gives the limit.");
 const BATCH_TOO_LARGE: (u16, &str) = (413, "The batch exceeds 16 MiB. No operation was started.");
@@ -109,9 +109,9 @@ const STATE_CONDITION_FAILED: (u16, &str) =
 /// Returns the status and description of each error that an operation can return.
 pub(super) fn errors_for(operation: &str) -> Vec<(u16, &'static str)> {
     let specific_errors: &[(u16, &str)] = match operation {
-        "getValue" => &[NO_VALUE, READ_CONDITION_FAILED, BAD_RANGE, TIMED_OUT],
-        "headValue" => &[NO_VALUE, READ_CONDITION_FAILED, TIMED_OUT],
-        "getState" => &[NO_VALUE, TIMED_OUT],
+        "getValue" => &[KEY_NOT_FOUND, READ_CONDITION_FAILED, BAD_RANGE, TIMED_OUT],
+        "headValue" => &[KEY_NOT_FOUND, READ_CONDITION_FAILED, TIMED_OUT],
+        "getState" => &[KEY_NOT_FOUND, TIMED_OUT],
         "storeState" => &[
             BODY_TIMEOUT,
             LOCK_LOST,
@@ -134,7 +134,7 @@ pub(super) fn errors_for(operation: &str) -> Vec<(u16, &'static str)> {
             DISK_FULL,
         ],
         "touchValue" => &[
-            NO_VALUE,
+            KEY_NOT_FOUND,
             DEADLINE_MISSED,
             UPDATE_REJECTED,
             WRITE_CONDITION_FAILED,
@@ -155,22 +155,24 @@ pub(super) fn errors_for(operation: &str) -> Vec<(u16, &'static str)> {
         "batch" => &[DEADLINE_MISSED, BATCH_TOO_LARGE],
         "importRecords" => &[IMPORT_STALLED, UNSUPPORTED_ENCODING, TIMED_OUT, DISK_FULL],
         "createToken" | "restoreTokens" => &[BODY_TIMEOUT, TOO_LARGE, NO_CA],
-        "revokeToken" => &[NO_TOKEN, NO_CA],
-        "createBackup" => &[NO_DISK_SPACE],
+        "revokeToken" => &[TOKEN_NOT_FOUND, NO_CA],
+        "createBackup" => &[NO_SPACE_FOR_BACKUP],
         "repair" => &[BODY_TIMEOUT, TOO_LARGE],
-        "planChange" => &[NO_MEMBER, BODY_TIMEOUT, CHANGE_REJECTED, TOO_LARGE],
-        "leaveCluster" => &[NO_MEMBER, CHANGE_REJECTED, CHANGE_UNDECIDED],
-        "changeMember" => &[NO_MEMBER, BODY_TIMEOUT, CHANGE_REJECTED, TOO_LARGE, CHANGE_UNDECIDED],
+        "planChange" => &[MEMBER_NOT_FOUND, BODY_TIMEOUT, CHANGE_REJECTED, TOO_LARGE],
+        "leaveCluster" => &[MEMBER_NOT_FOUND, CHANGE_REJECTED, CHANGE_UNDECIDED],
+        "changeMember" => {
+            &[MEMBER_NOT_FOUND, BODY_TIMEOUT, CHANGE_REJECTED, TOO_LARGE, CHANGE_UNDECIDED]
+        }
         "changeReplicationFactor" => &[BODY_TIMEOUT, CHANGE_REJECTED, TOO_LARGE, CHANGE_UNDECIDED],
-        "checkOkToStop" => &[NO_MEMBER],
-        "getChange" => &[NO_CHANGE],
-        "abortChange" => &[NO_CHANGE, CHANGE_REJECTED, CHANGE_UNDECIDED],
+        "checkOkToStop" => &[MEMBER_NOT_FOUND],
+        "getChange" => &[NO_CHANGE_IN_PROGRESS],
+        "abortChange" => &[NO_CHANGE_IN_PROGRESS, CHANGE_REJECTED, CHANGE_UNDECIDED],
         "recoverCluster" => &[BODY_TIMEOUT, CHANGE_REJECTED, TOO_LARGE],
-        "getOperation" | "getOperationEvents" => &[NO_OPERATION],
-        "abortOperation" => &[NO_OPERATION],
+        "getOperation" | "getOperationEvents" => &[OPERATION_NOT_FOUND],
+        "abortOperation" => &[OPERATION_NOT_FOUND],
         "listKeys" | "exportRecords" => &[TIMED_OUT],
         "watchKeys" => &[WATCH_GONE],
-        "getTrace" => &[NO_TRACE],
+        "getTrace" => &[TRACE_NOT_FOUND],
         "getProblemPage" => &[NOT_FOUND],
         _ => &[],
     };

@@ -19,7 +19,7 @@ use axum::response::{IntoResponse, Response};
 
 use crate::rest::node_names;
 use crate::rest::problem::{CheckBody, FailedReplica, ImportBody, ProblemBody};
-use crate::rest::records::MERGE_PATCH;
+use crate::rest::records::MERGE_PATCH_CONTENT_TYPE;
 
 pub(in crate::http) use crate::rest::problem::BadParameter;
 pub(in crate::http) use codes::Code;
@@ -137,7 +137,7 @@ impl Problem {
     }
 
     /// Records that the request failed because the key has only two replicas and one is
-    /// unavailable. `down_for` is how long that replica has been down.
+    /// unavailable. `downtime` is how long that replica has been down.
     pub(in crate::http) fn with_third_copy_needed(mut self, down_for: Option<Duration>) -> Self {
         self.0.body.needs_third_copy = Some(true);
         self.0.body.down_for_ms = down_for.map(|time| time.as_millis() as u64);
@@ -256,7 +256,7 @@ impl Problem {
             headers.insert(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
         }
         if self.0.code == Code::UnsupportedPatch {
-            headers.insert("accept-patch", HeaderValue::from_static(MERGE_PATCH));
+            headers.insert("accept-patch", HeaderValue::from_static(MERGE_PATCH_CONTENT_TYPE));
         }
 
         *response.body_mut() = self.body(request_id).into();

@@ -28,7 +28,7 @@ use crate::http::request::digest::check_digests;
 use crate::http::request::shares::{Requester, Share, SharedLimit};
 
 /// The minimum upload rate. Every time this many bytes arrive, the deadline is extended by 1 s.
-const BYTES_PER_SECOND_MIN: u32 = 16 * 1024;
+const UPLOAD_BYTES_PER_SECOND_MIN: u32 = 16 * 1024;
 
 /// The size, time and memory limits for request bodies.
 #[derive(Debug)]
@@ -217,7 +217,7 @@ impl BodyBudget {
             }
             append_chunk(&mut buffer, &chunk, expected_bytes as usize);
 
-            let extra_time = Duration::from_secs(chunk.len() as u64) / BYTES_PER_SECOND_MIN;
+            let extra_time = Duration::from_secs(chunk.len() as u64) / UPLOAD_BYTES_PER_SECOND_MIN;
             deadline = (deadline + extra_time).min(Instant::now() + self.timeout);
         }
 
@@ -282,7 +282,7 @@ fn value_too_large(max: usize, setting: &str) -> Problem {
 ///
 /// # Errors
 /// Fails with `unsupported-encoding` if the body has a content encoding.
-pub(in crate::http) fn check_unencoded(headers: &HeaderMap) -> Result<(), Problem> {
+pub(in crate::http) fn reject_content_encoding(headers: &HeaderMap) -> Result<(), Problem> {
     let lines = headers.get_all(CONTENT_ENCODING).iter().map(HeaderValue::as_bytes);
     let mut encodings = lines.flat_map(|line| line.split(|b| *b == b',')).map(<[u8]>::trim_ascii);
     if encodings.all(|encoding| encoding.is_empty() || encoding.eq_ignore_ascii_case(b"identity")) {
@@ -366,7 +366,8 @@ mod tests {
     fn encoded_body_is_rejected_on_every_header_line() {
         let check = |lines: &[&'static str]| {
             let line = |line: &&'static str| (CONTENT_ENCODING, HeaderValue::from_static(line));
-            check_unencoded(&lines.iter().map(line).collect()).map_err(|problem| problem.code())
+            reject_content_encoding(&lines.iter().map(line).collect())
+                .map_err(|problem| problem.code())
         };
 
         for plain in [&[][..], &[""], &["Identity"], &["identity", "identity, identity"]] {

@@ -51,9 +51,9 @@ pub(in crate::http) fn idempotency_schema() -> ObjectBuilder {
     pattern_schema("^[!-~]{1,255}$")
 }
 
-const UNMODIFIED_HELP: &str = "Returns 412 if the value has been written since this HTTP date. \
-    Dates have one-second resolution, so ETags are more precise. Ignored if If-Match is present or \
-    the date is invalid.";
+const IF_UNMODIFIED_SINCE_HELP: &str = "Returns 412 if the value has been written since this \
+    HTTP date. Dates have one-second resolution, so ETags are more precise. Ignored if If-Match \
+    is present or the date is invalid.";
 
 headers! {
     WriteConditions<'_> {
@@ -64,7 +64,7 @@ headers! {
             "Applies the write only if the current value matches none of these ETags, and returns \
              412 otherwise. Use `*` to create a key only if it does not exist. A PATCH that sets \
              only `ttl` always fails with `*`.";
-        "If-Unmodified-Since": string_schema(), UNMODIFIED_HELP;
+        "If-Unmodified-Since": string_schema(), IF_UNMODIFIED_SINCE_HELP;
         "Idempotency-Key": idempotency_schema(),
             "A unique ID that makes this request safe to retry on any node. The write is applied \
              only once, and retries return the original result, which is kept for ten minutes. \
@@ -229,7 +229,7 @@ headers! {
         "If-Modified-Since": string_schema(),
             "Returns 304 if the value has not been written since this HTTP date. Ignored if \
              If-None-Match is present or the date is invalid.";
-        "If-Unmodified-Since": string_schema(), UNMODIFIED_HELP;
+        "If-Unmodified-Since": string_schema(), IF_UNMODIFIED_SINCE_HELP;
     }
 }
 
@@ -256,7 +256,10 @@ impl ReadConditions {
 
     /// Converts the conditions' HTTP dates to cluster timestamps. See
     /// [`Condition::resolve_date_to_timestamp`].
-    pub(in crate::http) fn translate_dates(&mut self, timestamp_at: impl Fn(u64) -> Hlc) {
+    pub(in crate::http) fn resolve_dates_to_timestamps(
+        &mut self,
+        timestamp_at: impl Fn(u64) -> Hlc,
+    ) {
         self.precondition.resolve_date_to_timestamp(&timestamp_at);
         self.unmodified_since.resolve_date_to_timestamp(&timestamp_at);
     }
@@ -298,7 +301,7 @@ pub(in crate::http) fn prefers_representation(headers: &HeaderMap) -> bool {
         .get_all(&PREFER)
         .iter()
         .filter_map(|line| line.to_str().ok())
-        .flat_map(split_unquoted);
+        .flat_map(split_on_unquoted_commas);
 
     let mut return_values = preferences.filter_map(|preference| {
         let (name, value) = preference.split(';').next()?.split_once('=')?;
@@ -308,7 +311,7 @@ pub(in crate::http) fn prefers_representation(headers: &HeaderMap) -> bool {
 }
 
 /// Splits a list at its commas, except for those in quotes.
-fn split_unquoted(list: &str) -> impl Iterator<Item = &str> {
+fn split_on_unquoted_commas(list: &str) -> impl Iterator<Item = &str> {
     let mut quoted = false;
     list.split(move |c| {
         quoted ^= c == '"';
@@ -318,7 +321,7 @@ fn split_unquoted(list: &str) -> impl Iterator<Item = &str> {
 
 #[cfg(test)]
 mod tests {
-    use a3_types::{Content, ContentType, Key, Version, Writer};
+    use a3_types::{Content, ContentType, Key, Version, WriterId};
 
     use super::*;
 
@@ -326,7 +329,7 @@ mod tests {
     const DATE: &str = "Thu, 01 Jan 1970 00:00:05 GMT";
 
     fn version() -> Version {
-        Version::plain(Hlc(0x18f), Writer(2))
+        Version::plain(Hlc(0x18f), WriterId(2))
     }
 
     fn headers(fields: &[(&'static str, &str)]) -> HeaderMap {

@@ -11,7 +11,7 @@ use ring::digest::{Context, SHA256, SHA512};
 
 use crate::http::problem::{Code, Problem};
 
-static DIGEST_LISTS: [HeaderName; 2] =
+static DIGEST_HEADERS: [HeaderName; 2] =
     [HeaderName::from_static("content-digest"), HeaderName::from_static("repr-digest")];
 static CONTENT_MD5: HeaderName = HeaderName::from_static("content-md5");
 
@@ -48,7 +48,7 @@ pub(in crate::http) async fn check_digests(
 
 /// Returns the digests in the headers, as pairs of an algorithm and a base64 value.
 fn claimed_digests(headers: &HeaderMap) -> Vec<(&[u8], &[u8])> {
-    let lines = DIGEST_LISTS.iter().flat_map(|name| headers.get_all(name));
+    let lines = DIGEST_HEADERS.iter().flat_map(|name| headers.get_all(name));
     let listed = lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b',')).map(|member| {
         let mut parts = member.split(|byte| *byte == b':');
         let algorithm = parts.next().and_then(|name| name.split(|byte| *byte == b'=').next());

@@ -141,7 +141,7 @@ fn is_tag_byte(byte: u8) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use a3_types::{Hlc, Writer};
+    use a3_types::{Hlc, WriterId};
     use axum::http::header::IF_MATCH;
 
     use super::*;
@@ -149,7 +149,7 @@ mod tests {
     const VERSION_TEXT: &str = "000000000000018f-2-0";
 
     fn version() -> Version {
-        Version::plain(Hlc(0x18f), Writer(2))
+        Version::plain(Hlc(0x18f), WriterId(2))
     }
 
     fn parse(lines: &[&[u8]]) -> Result<Option<EntityTags>, Code> {

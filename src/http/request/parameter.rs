@@ -72,7 +72,7 @@ pub(in crate::http) const LEVEL: ParameterKind<Level> = ParameterKind::new(
 );
 
 /// The consistency levels that are valid for a write that goes through Paxos.
-pub(in crate::http) const REGISTER_LEVEL: ParameterKind<Level> = ParameterKind::new(
+pub(in crate::http) const PAXOS_WRITE_LEVEL: ParameterKind<Level> = ParameterKind::new(
     "quorum or linearizable; a conditional write, a write with an Idempotency-Key or ttl=keep, and \
      a PATCH are always linearizable",
     |text| (LEVEL.parse)(text).filter(|level| level.supports_conditional_writes()),
@@ -88,7 +88,7 @@ pub(in crate::http) const PREFIX: ParameterKind<Bytes> = ParameterKind::new(
 pub(in crate::http) const TIMEOUT: ParameterKind<Duration> = ParameterKind::new(
     "a duration from 50ms to 60s, such as 500ms or 2s",
     |text| {
-        parse_duration_in(text, &[("ms", 5), ("s", 2), ("m", 1)])
+        parse_duration_with_units(text, &[("ms", 5), ("s", 2), ("m", 1)])
             .filter(|timeout| (TIMEOUT_MIN..=TIMEOUT_MAX).contains(timeout))
     },
     || {
@@ -101,14 +101,15 @@ pub(in crate::http) const TIMEOUT: ParameterKind<Duration> = ParameterKind::new(
 pub(in crate::http) const TTL: ParameterKind<Ttl> = ParameterKind::new(
     "a duration from 1ms to 9999d, such as 60s, 15m, 12h or 30d",
     |text| {
-        let ttl = parse_duration_in(text, &[("ms", 12), ("s", 9), ("m", 7), ("h", 5), ("d", 4)])?;
+        let ttl =
+            parse_duration_with_units(text, &[("ms", 12), ("s", 9), ("m", 7), ("h", 5), ("d", 4)])?;
         Ttl::from_ms(ttl.as_millis() as u64)
     },
     || pattern_schema("^[1-9]([0-9]{0,11}ms|[0-9]{0,8}s|[0-9]{0,6}m|[0-9]{0,4}h|[0-9]{0,3}d)$"),
 );
 
 /// A new time to live, or `none`.
-pub(in crate::http) const NEW_TTL: ParameterKind<Option<Ttl>> = ParameterKind::new(
+pub(in crate::http) const TTL_OR_NONE: ParameterKind<Option<Ttl>> = ParameterKind::new(
     "a duration from 1ms to 9999d, such as 60s, 15m, 12h or 30d, or none",
     |text| if text == b"none" { Some(None) } else { (TTL.parse)(text).map(Some) },
     || {
@@ -129,7 +130,11 @@ pub(in crate::http) enum PutTtl {
 pub(in crate::http) const PUT_TTL: ParameterKind<PutTtl> = ParameterKind::new(
     "a duration from 1ms to 9999d, such as 60s, 15m, 12h or 30d, or the word `none` or `keep`",
     |text| {
-        if text == b"keep" { Some(PutTtl::Keep) } else { (NEW_TTL.parse)(text).map(PutTtl::New) }
+        if text == b"keep" {
+            Some(PutTtl::Keep)
+        } else {
+            (TTL_OR_NONE.parse)(text).map(PutTtl::New)
+        }
     },
     || {
         pattern_schema(
@@ -171,7 +176,7 @@ pub(in crate::http) const BASE64: ParameterKind<Bytes> = ParameterKind::new(
 /// Parses a duration that has no spaces or leading zeros. `units` lists each allowed unit with the
 /// maximum number of digits before it. Limiting the digits lets a regular expression in the OpenAPI
 /// schema describe the same input.
-fn parse_duration_in(text: &[u8], units: &[(&str, usize)]) -> Option<Duration> {
+fn parse_duration_with_units(text: &[u8], units: &[(&str, usize)]) -> Option<Duration> {
     let text = std::str::from_utf8(text).ok()?;
     let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit())?);
     let (_, digits_max) = units.iter().find(|(name, _)| *name == unit)?;

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use a3_types::AccessId;
+use a3_types::AccessTokenId;
 use axum::extract::FromRequestParts;
 use axum::http::Extensions;
 use axum::http::request::Parts;
@@ -32,7 +32,7 @@ use crate::http::request::sender::{ConnectionAddresses, TokenHolder};
 const HEADROOM_DIVISOR: usize = 8;
 /// Dividing the headroom (the extra capacity above a limit) by this number gives the amount that a
 /// single client may use.
-const ALLOWANCE_DIVISOR: usize = 4;
+const PER_CLIENT_HEADROOM_DIVISOR: usize = 4;
 /// The preferred minimum for the extra capacity above a memory limit. It is enough for a few
 /// typical values.
 const HEADROOM_BYTES: usize = 6 << 20;
@@ -53,7 +53,7 @@ pub(in crate::http) struct Requester {
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::http) enum RequesterId {
-    Token(AccessId),
+    Token(AccessTokenId),
     Address(Option<IpAddr>),
 }
 
@@ -146,7 +146,7 @@ impl SharedLimit {
 
     /// Whether a single reservation of this size could use up the extra capacity above the limit.
     pub(in crate::http) fn is_bulk(&self, amount: usize) -> bool {
-        amount > self.headroom - self.headroom / ALLOWANCE_DIVISOR
+        amount > self.headroom - self.headroom / PER_CLIENT_HEADROOM_DIVISOR
     }
 
     pub(in crate::http) fn used(&self) -> usize {
@@ -182,7 +182,7 @@ impl SharedLimit {
         }
 
         let has_headroom = total_usage < self.max + self.headroom;
-        let allowance = self.headroom.div_ceil(ALLOWANCE_DIVISOR);
+        let allowance = self.headroom.div_ceil(PER_CLIENT_HEADROOM_DIVISOR);
         (client.is_admin() || has_headroom) && client_usage < allowance
     }
 
@@ -345,7 +345,7 @@ mod tests {
         assert_eq!(taken.iter().map(Vec::len).collect::<Vec<_>>(), [256, 8, 8, 8, 8, 0]);
 
         let token = AccessToken {
-            id: AccessId("a".into()),
+            id: AccessTokenId("a".into()),
             name: "a".into(),
             created: 0,
             expires: None,

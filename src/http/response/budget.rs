@@ -17,7 +17,7 @@ use crate::http::request::shares::{Requester, Share, SharedLimit};
 
 /// Responses up to this size need no reservation, because the limit on connections already bounds
 /// their total memory.
-const UNCOUNTED_BYTES_MAX: usize = 4096;
+const UNRESERVED_RESPONSE_BYTES_MAX: usize = 4096;
 /// The typical size of a record in JSON, excluding its value.
 const RECORD_OVERHEAD_BYTES: usize = 512;
 
@@ -56,7 +56,7 @@ impl ResponseBudget {
         extra_bytes: usize,
     ) -> bool {
         let bytes = memory.bytes + extra_bytes;
-        if extra_bytes > 0 && bytes > UNCOUNTED_BYTES_MAX {
+        if extra_bytes > 0 && bytes > UNRESERVED_RESPONSE_BYTES_MAX {
             let Some(share) = self.limit_for(bytes).try_take(client, bytes) else { return false };
             memory.share = Some(share);
         }
@@ -103,8 +103,8 @@ impl ResponseBudget {
         client: &Requester,
         bytes: usize,
     ) -> ResponseMemory {
-        let share =
-            (bytes > UNCOUNTED_BYTES_MAX).then(|| self.limit_for(bytes).force_take(client, bytes));
+        let share = (bytes > UNRESERVED_RESPONSE_BYTES_MAX)
+            .then(|| self.limit_for(bytes).force_take(client, bytes));
         ResponseMemory { bytes, share }
     }
 }
@@ -138,7 +138,7 @@ impl ResponseMemory {
 }
 
 /// Estimates the size in JSON of a record with this value.
-pub(in crate::http) fn document_bytes(value: &[u8]) -> usize {
+pub(in crate::http) fn estimated_json_bytes(value: &[u8]) -> usize {
     RECORD_OVERHEAD_BYTES + json_bytes_max(value)
 }
 

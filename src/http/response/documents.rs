@@ -66,14 +66,14 @@ impl<'a> RecordBody<'a> {
 
 #[cfg(test)]
 mod tests {
-    use a3_types::{Content, ContentType, Hlc, Level, Version, Writer};
+    use a3_types::{Content, ContentType, Hlc, Level, Version, WriterId};
     use serde_json::json;
 
     use super::*;
 
     fn receipt() -> Receipt {
         Receipt {
-            version: Version::plain(Hlc(0x18f), Writer(1)),
+            version: Version::plain(Hlc(0x18f), WriterId(1)),
             level: Level::Quorum,
             replicas: vec![NodeNum(1), NodeNum(2)],
             acked: vec![NodeNum(1)],
@@ -109,7 +109,7 @@ mod tests {
     #[test]
     fn record_has_text_or_base64_and_each_copy() {
         let key = Key::new("k").unwrap();
-        let version = Version::plain(Hlc::from_ms(5), Writer(1));
+        let version = Version::plain(Hlc::from_ms(5), WriterId(1));
         let record_json = |bytes: &'static [u8]| {
             let content = Content::Value {
                 bytes: bytes.into(),

@@ -106,7 +106,9 @@ pub(super) fn read_response(
         ReadDecision::NotModified if !record_view => StatusCode::NOT_MODIFIED.into_response(),
         _ if record_view => {
             let body = RecordBody::from_record(key, record, found)
-                .map(|body| budget::serialize_json(&body, budget::document_bytes(found.value())))
+                .map(|body| {
+                    budget::serialize_json(&body, budget::estimated_json_bytes(found.value()))
+                })
                 .unwrap_or_default();
             response_with_content_type(body.into(), HeaderValue::from_static("application/json"))
         }
@@ -317,7 +319,7 @@ fn bool_header(value: bool) -> HeaderValue {
 #[cfg(test)]
 mod tests {
     use a3_node::kv::request::Outcome;
-    use a3_types::{ContentType, Hlc, Level, NodeNum, Writer};
+    use a3_types::{ContentType, Hlc, Level, NodeNum, WriterId};
     use axum::http::header::RETRY_AFTER;
     use http_body_util::BodyExt as _;
 
@@ -327,7 +329,7 @@ mod tests {
     const NOW_MS: u64 = 60_000;
 
     fn record() -> Record {
-        let version = Version::plain(Hlc::from_ms(5), Writer(1)).next_conditional().unwrap();
+        let version = Version::plain(Hlc::from_ms(5), WriterId(1)).next_conditional().unwrap();
         let content_type = Some(ContentType::new("text/html").unwrap());
         let content = Content::Value { bytes: "<b>".into(), content_type, expires_at_ms: None };
         Record::new(&Key::new("k").unwrap(), version, Hlc::from_ms(5_000), content)

@@ -26,7 +26,7 @@ use parking_lot::Mutex;
 use ring::digest::{SHA256, digest};
 
 use super::credentials::extract_token;
-use super::sites::{is_browser, is_safe};
+use super::sites::{is_browser, is_safe_method};
 use super::token_usage::{TokenCounters, TokenUsage};
 use crate::http::problem::{Code, Problem};
 use crate::http::request::key::{key_bytes, raw_key};
@@ -75,7 +75,7 @@ impl<'a> Permission<'a> {
             return Self::Public;
         }
 
-        let is_read = is_safe(method);
+        let is_read = is_safe_method(method);
         if raw_key(path).is_some() {
             return match key_bytes(path) {
                 Ok(key) if is_read => Self::Read(key),
@@ -214,7 +214,7 @@ impl AccessCheck {
 
         request.extensions_mut().insert(holder.clone());
         if !request.body().is_end_stream() {
-            let body = CheckedBody {
+            let body = TokenCheckedBody {
                 body: std::mem::take(request.body_mut()),
                 node: Arc::clone(&self.node),
                 token_holder: holder.clone(),
@@ -252,7 +252,11 @@ impl AccessCheck {
 
     /// Makes a long poll or a stream fail if the client's token expires or is revoked in the
     /// meantime.
-    pub(super) fn enforce_validity(&self, holder: TokenHolder, response: Response) -> Response {
+    pub(super) fn enforce_token_validity(
+        &self,
+        holder: TokenHolder,
+        response: Response,
+    ) -> Response {
         let is_long_poll = response.extensions().get::<LongPollResponse>().is_some();
         if is_long_poll && let Err(reason) = self.node.access().check(&holder.0) {
             let mut response = holder.rejection_problem(reason).into_response();
@@ -293,14 +297,14 @@ fn data_bytes(frame: &Frame<Bytes>) -> u64 {
 
 /// A request body that fails once the client's token is no longer valid. Otherwise, a client could
 /// send the headers before a revocation and decide what to write afterward.
-struct CheckedBody {
+struct TokenCheckedBody {
     body: Body,
     node: Arc<Node>,
     token_holder: TokenHolder,
     counters: Arc<TokenCounters>,
 }
 
-impl HttpBody for CheckedBody {
+impl HttpBody for TokenCheckedBody {
     type Data = Bytes;
     type Error = axum::Error;
 

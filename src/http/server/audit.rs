@@ -8,7 +8,7 @@ use std::borrow::Cow;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use a3_types::{AccessId, AccessToken};
+use a3_types::{AccessToken, AccessTokenId};
 use axum::extract::Request;
 use axum::http::{HeaderValue, Method, StatusCode, Uri};
 use axum::response::Response;
@@ -18,7 +18,7 @@ use tracing::level_filters::LevelFilter;
 use tracing::{debug, info};
 
 use super::access::{PartlyForbiddenBatch, prefix_from_query};
-use super::sites::is_safe;
+use super::sites::is_safe_method;
 use crate::http::options::URI_BYTES_MAX;
 use crate::http::request::sender::{ConnectionAddresses, TokenHolder};
 use crate::security::TokenSigner;
@@ -33,7 +33,7 @@ const REFUSAL_WINDOW: Duration = Duration::from_secs(1);
 #[derive(Clone, Debug)]
 pub(in crate::http) enum TokenChange {
     Created(Box<AccessToken>),
-    Revoked(AccessId),
+    Revoked(AccessTokenId),
 }
 
 /// A guard that logs a request when dropped, so that the request is recorded even if the client
@@ -182,7 +182,7 @@ impl AuditLog {
 fn affects_whole_cluster(method: &Method, path: &str) -> bool {
     let is_routine =
         path.starts_with("/kv") || matches!(path, "/batch" | "/watch" | "/metrics" | "/");
-    path == "/export" || (!is_safe(method) && !is_routine)
+    path == "/export" || (!is_safe_method(method) && !is_routine)
 }
 
 fn redacted_prefix(uri: &Uri) -> Option<String> {
@@ -195,7 +195,7 @@ fn redacted_path(path: &str) -> Cow<'_, str> {
     match path.strip_prefix("/tokens/") {
         // Hide anything that is not a token ID, because the client may have sent all or part of the
         // secret token instead.
-        Some(id) if AccessId::parse(id).is_none() => "/tokens/...".into(),
+        Some(id) if AccessTokenId::parse(id).is_none() => "/tokens/...".into(),
         _ => redact_token(path),
     }
 }
@@ -204,7 +204,8 @@ fn redacted_path(path: &str) -> Cow<'_, str> {
 /// maximum URL length.
 pub(in crate::http) fn redact_token(text: &str) -> Cow<'_, str> {
     let text = &text[..text.floor_char_boundary(URI_BYTES_MAX)];
-    TokenSigner::find_in(text).map_or(text.into(), |at| format!("{}...", &text[..at]).into())
+    TokenSigner::find_token_offset(text)
+        .map_or(text.into(), |at| format!("{}...", &text[..at]).into())
 }
 
 /// Whether a request is for a single key and is certainly not a long poll. Long polls are excluded

@@ -71,14 +71,14 @@ fn is_authority(host: &[u8]) -> bool {
 
 /// The host names that this node accepts.
 #[derive(Debug)]
-pub(super) struct Hosts {
+pub(super) struct HostAllowlist {
     /// Lowercase names without a trailing dot.
     known_names: Vec<String>,
     /// Whether HTTP_HOSTS is set, in which case all connections are checked, not just local ones.
     is_strict: bool,
 }
 
-impl Hosts {
+impl HostAllowlist {
     /// Combines the names `listed` in HTTP_HOSTS with the node's `own` names.
     pub(super) fn new(listed: &[String], own: &[String]) -> Self {
         let normalize = |name: &String| name.strip_suffix('.').unwrap_or(name).to_ascii_lowercase();
@@ -149,7 +149,9 @@ mod tests {
         let owned =
             |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>();
         let local = Some(local.parse().unwrap());
-        Hosts::new(&owned(listed), &owned(OWN_NAMES)).unknown_host(authority, local).is_none()
+        HostAllowlist::new(&owned(listed), &owned(OWN_NAMES))
+            .unknown_host(authority, local)
+            .is_none()
     }
 
     #[test]

@@ -28,11 +28,11 @@ use tracing::Instrument;
 
 use super::access::{AccessCheck, LongPollResponse};
 use super::audit::AuditLog;
-use super::hosts::{Hosts, check_host, request_authority};
+use super::hosts::{HostAllowlist, check_host, request_authority};
 use super::metrics::Metrics;
 use super::prefix::ProxyPrefix;
-use super::request_ids::{RequestIds, X_REQUEST_ID};
-use super::sites::{allow_origin, is_allowed, is_safe, listed_origin};
+use super::request_ids::{RequestIdGenerator, X_REQUEST_ID};
+use super::sites::{allow_origin, is_allowed, is_safe_method, listed_origin};
 use crate::http::options::{HEADERS_BYTES_MAX, Options, URI_BYTES_MAX};
 use crate::http::problem::{Code, Problem};
 use crate::http::request::sender::ConnectionAddresses;
@@ -69,14 +69,14 @@ impl RequestIdCell {
 }
 
 pub(in crate::http) struct Middleware {
-    request_ids: RequestIds,
+    request_ids: RequestIdGenerator,
     metrics: Metrics,
     request_limit: Arc<SharedLimit>,
     /// How long a request may wait for a permit when the node is at its request limit. Rejecting
     /// the request immediately would only make the client retry immediately.
     permit_timeout: Duration,
     cors_origins: Vec<HeaderValue>,
-    allowed_hosts: Hosts,
+    allowed_hosts: HostAllowlist,
     /// Verifies access tokens. `None` if the cluster does not require them.
     access_check: Option<AccessCheck>,
     audit_log: AuditLog,
@@ -90,7 +90,7 @@ impl Middleware {
         access_check: Option<AccessCheck>,
     ) -> Self {
         Self {
-            request_ids: RequestIds::new(entropy),
+            request_ids: RequestIdGenerator::new(entropy),
             metrics: Metrics::default(),
             request_limit: SharedLimit::new(options.memory.requests),
             permit_timeout: options.request_timeout,
@@ -99,7 +99,7 @@ impl Middleware {
                 .iter()
                 .filter_map(|origin| HeaderValue::from_str(origin).ok())
                 .collect(),
-            allowed_hosts: Hosts::new(&options.hosts, &options.own_names),
+            allowed_hosts: HostAllowlist::new(&options.hosts, &options.own_names),
             access_check,
             audit_log: AuditLog::default(),
             traces: None,
@@ -182,16 +182,16 @@ pub(super) fn is_health_check(path: &str) -> bool {
 }
 
 /// A guard that counts one request as in progress.
-struct InFlight<'a>(&'a Middleware);
+struct InFlightGuard<'a>(&'a Middleware);
 
-impl<'a> InFlight<'a> {
+impl<'a> InFlightGuard<'a> {
     fn enter(middleware: &'a Middleware) -> Self {
         middleware.metrics.increment_in_flight();
         Self(middleware)
     }
 }
 
-impl Drop for InFlight<'_> {
+impl Drop for InFlightGuard<'_> {
     fn drop(&mut self) {
         self.0.metrics.decrement_in_flight();
     }
@@ -232,7 +232,7 @@ pub(in crate::http) async fn handle<F: Future<Output = Response>>(
     handler: impl FnOnce(Request) -> F,
 ) -> Response {
     let started_at = Instant::now();
-    let _in_flight = InFlight::enter(middleware);
+    let _in_flight = InFlightGuard::enter(middleware);
     let method = request.method().clone();
     let context = RequestContext::new(middleware, request.headers());
 
@@ -288,7 +288,7 @@ pub(in crate::http) async fn handle<F: Future<Output = Response>>(
         && let Some(holder) = holder
     {
         response = access.record_usage(&holder, &method, response);
-        response = access.enforce_validity(holder, response);
+        response = access.enforce_token_validity(holder, response);
     }
     render_error(&mut response, &method, &context.id, &middleware.metrics);
     if had_token {
@@ -352,7 +352,7 @@ impl<'a> RequestContext<'a> {
 }
 
 fn add_default_headers(method: &Method, headers: &mut HeaderMap) {
-    if is_safe(method) {
+    if is_safe_method(method) {
         headers
             .entry(CONTENT_SECURITY_POLICY)
             .or_insert(HeaderValue::from_static(NO_FRAMING_POLICY));
@@ -365,7 +365,7 @@ fn add_default_headers(method: &Method, headers: &mut HeaderMap) {
 /// Returns the response for a handler that panicked. A write may or may not have been applied.
 fn panic_response(method: &Method) -> Response {
     let mut problem = Problem::from_code(Code::Internal);
-    if !is_safe(method) {
+    if !is_safe_method(method) {
         problem = problem.with_outcome(Outcome::Unknown);
     }
     problem.into_response()
@@ -387,7 +387,7 @@ fn render_error(response: &mut Response, method: &Method, id: &HeaderValue, metr
 
     let id = id.to_str().unwrap_or_default();
     let mut problem = Problem::from_response(response);
-    if !is_safe(method) {
+    if !is_safe_method(method) {
         // A write that reached the replicas already has an outcome in its error. Any other write
         // failed earlier, so it was not applied.
         problem = problem.with_default_outcome(Outcome::NotApplied);

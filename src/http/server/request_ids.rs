@@ -11,13 +11,13 @@ pub(super) static X_REQUEST_ID: HeaderName = HeaderName::from_static("x-request-
 
 /// Uses the client's request ID if it is valid, and generates one otherwise.
 #[derive(Debug)]
-pub(super) struct RequestIds {
+pub(super) struct RequestIdGenerator {
     /// 48 random bits, so that a restarted node does not repeat ids.
     prefix: u64,
     next_number: AtomicU64,
 }
 
-impl RequestIds {
+impl RequestIdGenerator {
     pub(super) fn new(entropy: &dyn Entropy) -> Self {
         Self { prefix: entropy.u64() >> 16, next_number: AtomicU64::new(1) }
     }

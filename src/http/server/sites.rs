@@ -21,7 +21,7 @@ static SEC_FETCH_DEST: HeaderName = HeaderName::from_static("sec-fetch-dest");
 
 /// The `Sec-Fetch-Dest` values indicating that the browser will use the response as a script or
 /// style sheet.
-const CODE_DESTINATIONS: &[&[u8]] = &[
+const SCRIPT_AND_STYLE_DESTINATIONS: &[&[u8]] = &[
     b"script",
     b"style",
     b"worker",
@@ -33,7 +33,7 @@ const CODE_DESTINATIONS: &[&[u8]] = &[
 ];
 
 /// Whether a method is safe in the HTTP sense, meaning that it does not change anything.
-pub(in crate::http) fn is_safe(method: &Method) -> bool {
+pub(in crate::http) fn is_safe_method(method: &Method) -> bool {
     matches!(*method, Method::GET | Method::HEAD | Method::OPTIONS | Method::TRACE)
         || method == "PROPFIND"
 }
@@ -68,7 +68,8 @@ pub(in crate::http) fn is_allowed<B>(request: &Request<B>, allowed: &[HeaderValu
     if !is_from_other_site(request) {
         // Do not let our own pages load a stored value as code. Values are served from the same
         // origin as the console, so the console's content security policy would allow that.
-        return !(is_value && dest.is_some_and(|dest| CODE_DESTINATIONS.contains(&dest)));
+        return !(is_value
+            && dest.is_some_and(|dest| SCRIPT_AND_STYLE_DESTINATIONS.contains(&dest)));
     }
 
     let query = percent_decode_str(request.uri().query().unwrap_or_default()).decode_utf8_lossy();
@@ -79,7 +80,7 @@ pub(in crate::http) fn is_allowed<B>(request: &Request<B>, allowed: &[HeaderValu
     // which only asks for permission.
     let is_navigation = dest == Some(b"document");
     let is_preflight = request.method() == Method::OPTIONS;
-    is_preflight || (is_safe(request.method()) && (is_cheap || is_navigation))
+    is_preflight || (is_safe_method(request.method()) && (is_cheap || is_navigation))
 }
 
 /// Returns the origin of a request, if CORS_ORIGINS lists it.

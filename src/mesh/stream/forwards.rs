@@ -28,7 +28,7 @@ pub(super) type ProposerResult = Result<PeerReply, PeerError>;
 
 /// Returns the request's size if it can be sent on a stream, or `None` if it needs a unary call.
 /// Only small proposals that expect a small reply are sent on a stream.
-pub(in crate::mesh) fn size_on_stream(request: &PeerRequest) -> Option<usize> {
+pub(in crate::mesh) fn size_if_streamable(request: &PeerRequest) -> Option<usize> {
     let PeerRequest::Propose { proposal, trace, wants_steps: false, followers, .. } = request
     else {
         return None;

@@ -116,7 +116,7 @@ impl ServedStream {
 
     /// Builds the stream's final message, which tells the peer that any unanswered proposals were
     /// never read and can safely be retried on another node. Returns `None` on later calls.
-    fn last_message(&mut self) -> Option<proto::Replies> {
+    fn take_final_message(&mut self) -> Option<proto::Replies> {
         let is_due = self.proposals.close() && self.state.peer_instance.is_some();
         is_due.then(|| proto::Replies { is_last: true, ..self.build_message(Vec::new()) })
     }
@@ -149,7 +149,7 @@ impl Stream for ServedStream {
                 StreamAction::Empty { idle: true }
                     if this.state.is_draining && this.proposals.is_idle() =>
                 {
-                    return Poll::Ready(this.last_message().map(Ok));
+                    return Poll::Ready(this.take_final_message().map(Ok));
                 }
                 StreamAction::Empty { .. }
                     if this.state.is_draining || this.proposals.has_verdicts() =>

@@ -16,7 +16,7 @@ use futures_util::future::{AbortHandle, Abortable, BoxFuture, Join, Ready, join,
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use prost::Message;
 
-use super::forwards::{ProposerResult, size_on_stream};
+use super::forwards::{ProposerResult, size_if_streamable};
 use crate::mesh::wire::{forward, proto};
 
 /// A future that resolves to a proposal's ID and result.
@@ -43,7 +43,7 @@ impl ServedProposals {
             let has_capacity =
                 self.queued_proposals.len() + self.running_proposals.len() < self.count_max;
             match forward::read_request(request) {
-                Ok(request) if has_capacity && size_on_stream(&request).is_some() => {
+                Ok(request) if has_capacity && size_if_streamable(&request).is_some() => {
                     self.queued_proposals.push((id, *from, request));
                 }
                 Ok(_) => self.verdicts.push(forward::write_reply(id, Err(PeerError::Overloaded))),

@@ -33,7 +33,7 @@ async fn every_request_and_reply_kind_round_trips() {
         content_type: Some(ContentType::new("text/plain; charset=x").unwrap()),
         expires_at_ms: Some(77),
     };
-    let version = Version { hlc: Hlc(8), writer: Writer(3), rmw: 2 };
+    let version = Version { hlc: Hlc(8), writer: WriterId(3), rmw: 2 };
     let record = Record::new(&key, version, Hlc(6), content);
     let requests = [
         ReplicaRequest::Write { key: key.clone(), record: record.clone() },
@@ -47,7 +47,7 @@ async fn every_request_and_reply_kind_round_trips() {
         },
         ReplicaRequest::Prepare {
             key: key.clone(),
-            ballot: Ballot { hlc: Hlc(3), writer: Writer(4) },
+            ballot: Ballot { hlc: Hlc(3), writer: WriterId(4) },
             results_of: Vec::new(),
         },
         accept("k", vec![1; 100]).request,

@@ -24,7 +24,7 @@ fn digests() -> PeerRequest {
 }
 
 fn list(entries: usize) -> PeerRequest {
-    let version = Version::plain(Hlc(5), Writer(1));
+    let version = Version::plain(Hlc(5), WriterId(1));
     let held = vec![LeafEntry { token: Token(0x3f00 << 48), version, checksum: 7 }; entries];
     let epoch = Epoch(3);
     let slot = Slot(0x3f);

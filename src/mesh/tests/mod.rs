@@ -20,7 +20,7 @@ use a3_ports::{
 };
 use a3_types::{
     Accepted, Ballot, ClusterId, Content, Epoch, Floor, Hlc, IdempotencyHistory, InstanceId, Key,
-    NodeNum, OpId, Promise, Record, Version, Writer,
+    NodeNum, OpId, Promise, Record, Version, WriterId,
 };
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
@@ -59,14 +59,14 @@ pub(super) fn write(key: &'static str, value: Vec<u8>) -> ReplicaCall {
 fn record(key: &'static str, value: Vec<u8>) -> Record {
     Record::new(
         &Key::new(key).unwrap(),
-        Version::plain(Hlc(5), Writer(1)),
+        Version::plain(Hlc(5), WriterId(1)),
         Hlc(5),
         Content::value(value),
     )
 }
 
 fn state(record: Record) -> Accepted {
-    let ballot = Ballot { hlc: Hlc(9), writer: Writer(2) };
+    let ballot = Ballot { hlc: Hlc(9), writer: WriterId(2) };
     Accepted {
         ballot,
         op: OpId(Uuid::from_u128(7)),

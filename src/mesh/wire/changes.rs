@@ -1,7 +1,7 @@
 //! Messages that a watch uses to fetch a replica's recent changes.
 
 use a3_ports::{PeerReply, PeerRequest};
-use a3_types::limits::{CHANGES_PAGE_MAX, CHANGES_WAIT_MS_MAX, KEY_BYTES_MAX};
+use a3_types::limits::{CHANGES_PER_PAGE_MAX, CHANGES_WAIT_MS_MAX, KEY_BYTES_MAX};
 use a3_types::{
     ChangeKind, ChangesPage, ChangesRequest, Epoch, KeyChange, LogPosition, Version, WatchFilter,
 };
@@ -14,7 +14,7 @@ use super::{Malformed, proto};
 
 message!(proto::ChangesRequest { watched, from, wait_ms, ..Default::default() } = ChangesRequest);
 message!(proto::ChangesReply {
-    changes if changes.len() <= CHANGES_PAGE_MAX, at, reaches, more, ..Default::default()
+    changes if changes.len() <= CHANGES_PER_PAGE_MAX, at, reaches, more, ..Default::default()
 } = ChangesPage);
 message!(proto::Position { boot, seq } = LogPosition);
 required!(proto::Position = LogPosition);

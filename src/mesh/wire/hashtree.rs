@@ -7,8 +7,8 @@
 use a3_ports::{PeerReply, PeerRequest, SlotEntry};
 use a3_types::limits::{CHUNK_HASH_SPANS_MAX, DIFFERING_KEYS_MAX, FETCH_RANGE_ENTRIES_MAX};
 use a3_types::{
-    Agreement, ChunkHashes, ChunkState, CompareDepth, Epoch, Hlc, Key, Leaf, LeafComparison,
-    LeafDifference, LeafEntry, LeafSet, PairConvergence, Record, Span, Token, Version, Writer,
+    ChunkHashes, ChunkState, CompareDepth, Epoch, Hlc, Key, Leaf, LeafComparison, LeafDifference,
+    LeafEntry, LeafSet, PairConvergence, Record, Span, SyncStatus, Token, Version, WriterId,
 };
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
@@ -112,7 +112,7 @@ impl WireValue<Bytes> for Vec<LeafEntry> {
             token: Token(wire.get_u64()),
             version: Version {
                 hlc: Hlc(wire.get_u64()),
-                writer: Writer(wire.get_u32()),
+                writer: WriterId(wire.get_u32()),
                 rmw: wire.get_u32(),
             },
             checksum: wire.get_u32(),
@@ -293,7 +293,7 @@ message!(proto::ConvergeReply {
 message!(proto::ChunkState {
     chunk if chunk < Span::FANOUT as u32, agreement, since_ms, equal_up_to_ms
 } = ChunkState);
-enumeration!(chunk_state::Agreement { Equal, Differs, Unknown } = Agreement);
+enumeration!(chunk_state::Agreement { Equal, Differs, Unknown } = SyncStatus);
 enumeration!(converge_request::Look { Chunks, Keys, Deep } = CompareDepth);
 
 calls! { ConvergeRequest { with, look } = PeerRequest::Converge { with, look }; }

@@ -6,7 +6,7 @@ use a3_types::limits::{
 };
 use a3_types::{
     CatchUpStatus, Degradation, DiskReport, Epoch, HealthReport, Hlc, InstanceId, NodeNum,
-    PeerDistance, Slot,
+    PeerRoundTrip, Slot,
 };
 
 use super::Malformed;
@@ -52,7 +52,7 @@ message!(proto::Info {
     health,
     prefix_rules
 } = NodeInfo);
-message!(proto::health::Distance { node, ms, is_slow } = PeerDistance);
+message!(proto::health::Distance { node, ms, is_slow } = PeerRoundTrip);
 
 impl WireValue<Option<proto::Health>> for HealthReport {
     fn into_wire(self) -> Option<proto::Health> {

@@ -205,9 +205,9 @@ oneof!(propose_reply::Verdict = Verdict {
     ConditionFailed(propose_reply::ConditionFailed { current }) = ConditionFailed { current },
     FailedBefore(propose_reply::FailedBefore { version }) = FailedBefore { version },
     // These numbers are the values of the protobuf enum `Plain`.
-    Plain(1) = KeyReused {},
+    Plain(1) = IdempotencyKeyReused {},
     Plain(2) = Conflict {},
-    Plain(3) = Exhausted {},
+    Plain(3) = VersionsExhausted {},
     Unavailable(propose_reply::Shortfall { required, acked, failed }) =
         Unavailable { required, acked, failed },
     Unknown(propose_reply::Shortfall { required, acked, failed }) =
@@ -231,7 +231,7 @@ impl WireValue<Option<propose_reply::UpdateError>> for UpdateError {
 
 /// The failure causes that affect the HTTP response. The strings must not change, because nodes up
 /// to 0.4.0 identify a cause by its text.
-static CAUSES: [(Cause, ReplyError, &str); 7] = [
+static FAILURE_CAUSES: [(Cause, ReplyError, &str); 7] = [
     (Cause::NotAsked, ReplyError::NotAsked, "not asked: the level cannot be met"),
     (Cause::NoReply, ReplyError::NoReply, "no reply yet"),
     (Cause::DiskFull, ReplyError::Refused(Refusal::DiskFull), "the disk is full"),
@@ -252,7 +252,7 @@ impl WireValue<propose_reply::shortfall::Failed> for (NodeNum, ReplyError) {
         // Releases up to 0.3.0 respond with 507 only if they see the message for a full disk.
         let error = if is_prefix_full { ReplyError::Refused(Refusal::DiskFull) } else { error };
 
-        let known = CAUSES.iter().find(|(_, known, _)| *known == error);
+        let known = FAILURE_CAUSES.iter().find(|(_, known, _)| *known == error);
         propose_reply::shortfall::Failed {
             node: node.into_wire(),
             reason: known.map_or_else(|| error.to_string(), |(.., text)| (*text).to_owned()),
@@ -262,8 +262,9 @@ impl WireValue<propose_reply::shortfall::Failed> for (NodeNum, ReplyError) {
     }
 
     fn from_wire(wire: propose_reply::shortfall::Failed) -> Result<Self, Malformed> {
-        let known =
-            CAUSES.iter().find(|(cause, _, text)| *cause == wire.cause() || *text == wire.reason);
+        let known = FAILURE_CAUSES
+            .iter()
+            .find(|(cause, _, text)| *cause == wire.cause() || *text == wire.reason);
         let error = match known {
             _ if wire.is_prefix_full => ReplyError::Refused(Refusal::PrefixFull),
             Some((_, error, _)) => error.clone(),

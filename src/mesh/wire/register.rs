@@ -5,7 +5,7 @@
 //! one is sent.
 
 use a3_ports::{PeerReply, PeerRequest};
-use a3_types::limits::{PROPOSALS_PER_BALLOT_MAX, REGISTER_RESULTS_MAX, RESULTS_PAGE_MAX};
+use a3_types::limits::{PROPOSALS_PER_BALLOT_MAX, REGISTER_RESULTS_MAX, RESULTS_PER_PAGE_MAX};
 use a3_types::{
     Accepted, Epoch, FoundResults, IdempotencyHistory, IdempotencyId, IdempotencyRecord,
     IdempotentResult, Promise, Record, Register, StoredResult,
@@ -26,7 +26,7 @@ message!(proto::FoundResults {
 } = FoundResults);
 message!(proto::StoredResult { id, result } = StoredResult: (id, result));
 message!(proto::ResultsReply {
-    results if results.len() <= RESULTS_PAGE_MAX, ..Default::default()
+    results if results.len() <= RESULTS_PER_PAGE_MAX, ..Default::default()
 } = Vec<StoredResult>: results);
 calls! { ResultsRequest { epoch, slot, after } = PeerRequest::FetchResults { epoch, slot, after }; }
 replica_replies! { ResultsReply = Results; }

@@ -190,7 +190,7 @@ impl WireValue<proto::Refused> for Refusal {
             // `PrefixFull` is sent as `DiskFull` plus a flag, because releases up to 0.3.0 would
             // treat an unknown reason as a malformed reply.
             Refusal::DiskFull | Refusal::PrefixFull => (Reason::DiskFull, 0),
-            Refusal::NotWriting => (Reason::NotWriting, 0),
+            Refusal::WritesStopped => (Reason::NotWriting, 0),
             Refusal::HintsFull => (Reason::HintsFull, 0),
             Refusal::Damaged => (Reason::Damaged, 0),
             Refusal::TooLarge { bytes } => (Reason::TooLarge, bytes),
@@ -213,7 +213,7 @@ impl WireValue<proto::Refused> for Refusal {
             Reason::ClockSkew => Refusal::ClockSkew { ahead_ms: wire.amount },
             Reason::DiskFull if wire.is_prefix_full => Refusal::PrefixFull,
             Reason::DiskFull => Refusal::DiskFull,
-            Reason::NotWriting => Refusal::NotWriting,
+            Reason::NotWriting => Refusal::WritesStopped,
             Reason::HintsFull => Refusal::HintsFull,
             Reason::Damaged => Refusal::Damaged,
             Reason::TooLarge => Refusal::TooLarge { bytes: wire.amount },

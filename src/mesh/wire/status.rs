@@ -26,9 +26,9 @@ const CLUSTER_HEADER: &str = "a3-cluster";
 const WRONG_RECIPIENT: &str = "wrong-recipient";
 const FOREIGN_CLUSTER: &str = "foreign-cluster";
 const REFUSED: &str = "refused";
-const NUMBER_IN_USE: &str = "number-in-use";
-/// Nodes up to 0.4.0 identify a `NUMBER_IN_USE` refusal only by this text.
-const NUMBER_IN_USE_TEXT: &str = "lives as instance";
+const NODE_NUMBER_IN_USE: &str = "number-in-use";
+/// Nodes up to 0.4.0 identify a `NODE_NUMBER_IN_USE` refusal only by this text.
+const NODE_NUMBER_IN_USE_TEXT: &str = "lives as instance";
 
 /// Returns the status that a server sends for an error.
 pub(in crate::mesh) fn to_status(error: PeerError) -> Status {
@@ -43,7 +43,7 @@ pub(in crate::mesh) fn to_status(error: PeerError) -> Status {
             status
         }
         PeerError::Refused(reason) => refusal_status(REFUSED, reason),
-        PeerError::NumberInUse(reason) => refusal_status(NUMBER_IN_USE, reason),
+        PeerError::NumberInUse(reason) => refusal_status(NODE_NUMBER_IN_USE, reason),
         PeerError::Protocol(detail) => Status::invalid_argument(detail),
         PeerError::Overloaded => Status::resource_exhausted(error.to_string()),
         PeerError::TimedOut => Status::deadline_exceeded(error.to_string()),
@@ -105,7 +105,7 @@ fn read_refusal(status: &Status) -> Option<PeerError> {
     if reason == WRONG_RECIPIENT {
         return Some(PeerError::WrongRecipient);
     }
-    if reason == NUMBER_IN_USE || status.message().contains(NUMBER_IN_USE_TEXT) {
+    if reason == NODE_NUMBER_IN_USE || status.message().contains(NODE_NUMBER_IN_USE_TEXT) {
         return Some(PeerError::NumberInUse(status.message().to_owned()));
     }
     if reason == FOREIGN_CLUSTER

@@ -15,8 +15,8 @@ use std::fmt::{Debug, Display};
 use std::sync::Arc;
 
 use a3_types::{
-    ClusterId, ContentType, Digest, Epoch, Features, Hlc, InstanceId, Key, Leaf, LeafSet, NodeNum,
-    OpId, ResultId, Slot, SlotSet, Token, Topology, Vote, Writer,
+    ClusterId, ContentType, Digest, Epoch, FeatureLevel, Hlc, InstanceId, Key, Leaf, LeafSet,
+    NodeNum, OpId, ResultId, Slot, SlotSet, Token, Topology, Vote, WriterId,
 };
 use bytes::Bytes;
 use uuid::Uuid;
@@ -272,7 +272,7 @@ values! {
 
 newtypes! {
     u64 = Digest, Epoch, Hlc, Token;
-    u32 = Features, Leaf, NodeNum, Slot, Writer;
+    u32 = FeatureLevel, Leaf, NodeNum, Slot, WriterId;
     Bytes = ClusterId, InstanceId, OpId, ResultId;
 }
 

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use a3_ports::{Header, PeerError, PeerReply, PeerRequest, StoreError, log};
 use a3_protocol::access::AccessEntries;
-use a3_protocol::access::quorum::{self, Replies};
+use a3_protocol::access::quorum::{self, ListCompletenessByInstance};
 use a3_types::{Epoch, Member, NodeNum, ReplyError, Topology};
 use bytes::Bytes;
 use futures_util::future::{join, join_all};
@@ -54,7 +54,7 @@ impl AccessTokens {
         let epoch = self.parts.routing.epoch();
         let replies = self.sync_with_all().await;
         if epoch == self.parts.routing.epoch() {
-            self.update_completeness(&replies);
+            self.mark_complete_if_synced(&replies);
         }
 
         self.parts.spawn.spawn(Box::pin(Arc::clone(self).run()));
@@ -79,7 +79,7 @@ impl AccessTokens {
                 let result = self.sync_with(member.node, BACKGROUND_TIMEOUT).await;
                 if let Ok(is_reliable) = result {
                     replies.lock().insert(member.instance, is_reliable);
-                    self.update_completeness(&replies.lock());
+                    self.mark_complete_if_synced(&replies.lock());
                 }
 
                 match (result, self.has_all_revocations()) {
@@ -92,14 +92,14 @@ impl AccessTokens {
         join_all(syncs).await;
 
         // Check once more, because no sync runs if this node is the cluster's only member.
-        self.update_completeness(&replies.lock());
+        self.mark_complete_if_synced(&replies.lock());
     }
 
     /// Periodically saves the list and syncs it with a random member.
     async fn sync_periodically(&self) {
         loop {
             self.drop_expired();
-            if let Err(error) = self.save_and_unmark().await {
+            if let Err(error) = self.save_and_clear_incomplete_flag().await {
                 log::debug!(%error, "cannot save the list of access tokens");
             }
             sleep(self.parts.with_jitter(SYNC_INTERVAL)).await;
@@ -115,7 +115,7 @@ impl AccessTokens {
     }
 
     /// Saves the token list. If the list is complete, also clears the `lacks_tokens` flag.
-    async fn save_and_unmark(&self) -> Result<(), StoreError> {
+    async fn save_and_clear_incomplete_flag(&self) -> Result<(), StoreError> {
         let is_complete = self.has_all_revocations();
         self.save().await?;
 
@@ -128,8 +128,8 @@ impl AccessTokens {
 
     /// Copies the token list to a majority of the members, so that no revocation is lost when a
     /// member joins or leaves. Returns whether the topology change may complete.
-    pub(crate) async fn hand_over(&self, topology: &Topology) -> bool {
-        if !self.parts.options.needs_tokens || topology.transient_member().is_none() {
+    pub(crate) async fn replicate_for_topology_change(&self, topology: &Topology) -> bool {
+        if !self.parts.options.needs_tokens || topology.joining_or_leaving_member().is_none() {
             return true;
         }
 
@@ -137,7 +137,7 @@ impl AccessTokens {
             && quorum::is_majority(topology, &self.replicate(self.list()).await.replies);
 
         // Members that run release 0.1.0 cannot store tokens, so there is no point in waiting.
-        if is_handed_over || self.may_have_old_members() {
+        if is_handed_over || self.may_have_legacy_members() {
             return true;
         }
 
@@ -147,7 +147,7 @@ impl AccessTokens {
 
     /// Marks our token list as complete once we have synced with enough members to be sure that we
     /// have seen every successful revocation.
-    fn update_completeness(&self, replies: &Replies) {
+    fn mark_complete_if_synced(&self, replies: &ListCompletenessByInstance) {
         if self.satisfies_quorum_rule(quorum::has_every_revocation, replies) {
             let cluster = self.parts.routing.topology().map(|topology| topology.cluster_id);
             self.state.lock().synced_cluster = cluster;
@@ -157,8 +157,8 @@ impl AccessTokens {
     /// Evaluates a [`quorum`] rule against the current topology.
     pub(super) fn satisfies_quorum_rule(
         &self,
-        rule: fn(&Topology, &Replies) -> bool,
-        replies: &Replies,
+        rule: fn(&Topology, &ListCompletenessByInstance) -> bool,
+        replies: &ListCompletenessByInstance,
     ) -> bool {
         self.parts.routing.topology().is_some_and(|topology| rule(&topology, replies))
     }
@@ -172,8 +172,11 @@ impl AccessTokens {
         self.has_all_revocations() || (!is_new && !identity.rebuilding)
     }
 
-    fn own_reply(&self) -> Replies {
-        Replies::from([(self.parts.store.identity().instance, self.has_all_own_revocations())])
+    fn own_reply(&self) -> ListCompletenessByInstance {
+        ListCompletenessByInstance::from([(
+            self.parts.store.identity().instance,
+            self.has_all_own_revocations(),
+        )])
     }
 
     fn other_members(&self) -> Vec<Member> {
@@ -181,7 +184,7 @@ impl AccessTokens {
         topology.members.iter().filter(|member| member.node != self.parts.me).cloned().collect()
     }
 
-    pub(super) async fn sync_with_all(&self) -> Replies {
+    pub(super) async fn sync_with_all(&self) -> ListCompletenessByInstance {
         let syncs = self.other_members().into_iter().map(|member| async move {
             let is_reliable = self.sync_with(member.node, REPLY_TIMEOUT).await.ok()?;
             Some((member.instance, is_reliable))
@@ -196,7 +199,7 @@ impl AccessTokens {
         let request = PeerRequest::Access { digest, list: Bytes::new(), partial: false };
         let (list, is_reliable) = match self.exchange_with_member(node, request, timeout).await {
             // Release 0.1.0 does not support this request, but it has no revocations either.
-            Err(PeerError::Protocol(_)) if self.may_have_old_members() => return Ok(true),
+            Err(PeerError::Protocol(_)) if self.may_have_legacy_members() => return Ok(true),
             reply => reply?,
         };
         if list.is_empty() {
@@ -215,7 +218,7 @@ impl AccessTokens {
         Ok(is_reliable)
     }
 
-    fn may_have_old_members(&self) -> bool {
+    fn may_have_legacy_members(&self) -> bool {
         self.parts.routing.topology().is_some_and(|topology| topology.features.is_default())
     }
 

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use a3_ports::StoreError;
 use a3_protocol::access::{AccessEntries, AccessList, ListedToken, TokenRejection, quorum};
-use a3_types::{AccessId, AccessToken, ClusterId, Grants, NodeNum, ReplyError, Ttl, majority};
+use a3_types::{AccessToken, AccessTokenId, ClusterId, Grants, NodeNum, ReplyError, Ttl, majority};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -56,7 +56,7 @@ pub struct Acknowledgements {
     pub members: Vec<NodeNum>,
     /// The members that have not stored it, and why.
     pub missing: BTreeMap<NodeNum, ReplyError>,
-    replies: quorum::Replies,
+    replies: quorum::ListCompletenessByInstance,
 }
 
 impl Acknowledgements {
@@ -70,7 +70,7 @@ impl Acknowledgements {
 struct AccessState {
     list: AccessList,
     /// The IDs of the tokens whose latest changes have not been saved to disk yet.
-    unsaved_ids: BTreeSet<AccessId>,
+    unsaved_ids: BTreeSet<AccessTokenId>,
     /// Set to the cluster's ID once the list is known to contain every revocation in that cluster.
     synced_cluster: Option<ClusterId>,
 }
@@ -143,7 +143,7 @@ impl AccessTokens {
     pub fn new_token(&self, name: String, grants: Grants, ttl: Option<Ttl>) -> AccessToken {
         let now_ms = self.parts.clock.wall_ms();
         AccessToken {
-            id: AccessId::from_random(self.parts.entropy.uuid()),
+            id: AccessTokenId::from_random(self.parts.entropy.uuid()),
             name,
             created: now_ms / 1000,
             expires: ttl.map(|ttl| now_ms.saturating_add(ttl.ms()).div_ceil(1000)),
@@ -193,7 +193,7 @@ impl AccessTokens {
         self.confirm_not_revoked(creator).await?;
 
         self.sync_with_all().await;
-        let entries = self.state.lock().list.with_known_tokens(entries);
+        let entries = self.state.lock().list.substitute_known_tokens(entries);
         let now_ms = self.parts.clock.wall_ms();
         self.state
             .lock()
@@ -230,7 +230,7 @@ impl AccessTokens {
     /// Fails if the token is unknown, or too few members have stored the revocation.
     pub async fn revoke(
         &self,
-        id: &AccessId,
+        id: &AccessTokenId,
         token: Option<AccessToken>,
     ) -> Result<Acknowledgements, AccessError> {
         self.parts.routing.topology().ok_or(AccessError::NotReady)?;
@@ -251,7 +251,7 @@ impl AccessTokens {
         Ok(informed)
     }
 
-    fn entry(&self, id: &AccessId) -> AccessEntries {
+    fn entry(&self, id: &AccessTokenId) -> AccessEntries {
         self.state.lock().list.entries_for([id])
     }
 

@@ -16,12 +16,12 @@ use tokio::time::{Instant, sleep_until};
 use super::{ClockState, NodeClock};
 
 /// How far ahead of the wall clock timestamps are reserved on disk.
-pub(super) const WALL_MARGIN_MS: u64 = 2_000;
+pub(super) const WALL_RESERVATION_MARGIN_MS: u64 = 2_000;
 /// Timestamps are reserved at least this far ahead of the hybrid clock.
-const HYBRID_MARGIN_MS: u64 = 1_000;
+const HLC_RESERVATION_MARGIN_MS: u64 = 1_000;
 /// The smallest extension of the reservation that is worth a disk write. As a result, a busy node
 /// extends its reservation about once per second.
-const EXTENSION_MS_MIN: u64 = 1_000;
+const RESERVATION_EXTENSION_MS_MIN: u64 = 1_000;
 /// The node keeps reserving timestamps in advance for this long after it last issued one. A client
 /// that writes every few seconds then never has to wait for a reservation.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -74,8 +74,8 @@ impl NodeClock {
     }
 
     /// Like [`Self::issue`], but waits until the reservation is extended. Returns `None` if the
-    /// store fails, this node's clock is wrong ([`Self::skewed_by_ms`]), or `above` is too far
-    /// ahead.
+    /// store fails, this node's clock is wrong ([`Self::excessive_wall_skew_ms`]), or `above` is
+    /// too far ahead.
     pub async fn issue_reserved(&self, above: Hlc) -> Option<Hlc> {
         self.wait_to_issue(above, || self.issue(above)).await
     }
@@ -145,7 +145,7 @@ impl NodeClock {
             }
 
             let Some(limit) = self.next_reservation() else { continue };
-            if let Some(by_ms) = self.skewed_by_ms() {
+            if let Some(by_ms) = self.excessive_wall_skew_ms() {
                 log::debug!(by_ms, "cannot reserve timestamps while the clock is skewed");
                 self.on_reservation_failed();
                 continue;
@@ -167,7 +167,7 @@ impl NodeClock {
     /// Updates the skew metric, and logs when this node starts or stops rejecting writes because of
     /// its wall clock. Returns whether writes are now being rejected.
     fn report_skew(&self, was_rejecting: bool) -> bool {
-        let off_ms = self.off_by_ms();
+        let off_ms = self.offset_from_median_ms();
         self.skew_seconds.set(off_ms as f64 / 1000.0);
 
         let is_rejecting = self.exceeds_skew(off_ms);
@@ -199,11 +199,14 @@ impl NodeClock {
         // Use the wall clock only if peers have confirmed it. The hybrid clock resumes from the
         // reservation after a restart, so a wrong time saved here would persist.
         let wall_ms = self.confirmed_wall_ms(&mut state).max(self.wall_ms().min(needed_ms));
-        let target = Hlc::from_ms((needed_ms + HYBRID_MARGIN_MS).max(wall_ms + WALL_MARGIN_MS));
+        let target = Hlc::from_ms(
+            (needed_ms + HLC_RESERVATION_MARGIN_MS).max(wall_ms + WALL_RESERVATION_MARGIN_MS),
+        );
 
         let has_waiters = state.highest_requested > state.reserved_up_to;
         let in_use = state.last_issued_at.is_some_and(|at| at.elapsed() < IDLE_TIMEOUT);
-        let is_running_out = in_use && target.ms() >= state.reserved_up_to.ms() + EXTENSION_MS_MIN;
+        let is_running_out =
+            in_use && target.ms() >= state.reserved_up_to.ms() + RESERVATION_EXTENSION_MS_MIN;
 
         // The reservation must also keep up with the timestamps received from peers. Otherwise,
         // after a crash, this node could reject those timestamps as too far in the future.

@@ -36,7 +36,7 @@ use std::time::Duration;
 use a3_ports::Clock;
 use a3_ports::metrics::{self, Gauge};
 use a3_protocol::peers::median_clock::{Median, MedianClock, MedianTime, WALL_MS_CEILING};
-use a3_protocol::peers::timeline::Timeline;
+use a3_protocol::peers::timeline::ClockHistory;
 use a3_protocol::replica::excessive_skew_ms;
 use a3_types::{Epoch, Hlc, HybridClock, NodeNum};
 use parking_lot::Mutex;
@@ -78,7 +78,7 @@ struct ClockState {
     median_clock: MedianClock,
     /// A history of the hybrid clock, with one reading per second. Readings are recorded only while
     /// the hybrid clock is ahead of the median clock.
-    timeline: Timeline,
+    timeline: ClockHistory,
     /// The epoch of the topology whose member list `median_clock` is using.
     epoch: Epoch,
     /// The highest timestamp that is reserved on disk, and therefore safe to issue.
@@ -134,7 +134,7 @@ impl NodeClock {
             state: Mutex::new(ClockState {
                 hybrid_clock: HybridClock::starting_above(reserved),
                 median_clock: MedianClock::default(),
-                timeline: Timeline::default(),
+                timeline: ClockHistory::default(),
                 epoch: Epoch::default(),
                 reserved_up_to: reserved,
                 last_issued_at: None,
@@ -182,10 +182,10 @@ impl NodeClock {
     /// otherwise.
     fn confirmed_wall_ms(&self, state: &mut ClockState) -> u64 {
         let wall_ms = self.wall_ms();
-        if self.confirms(state, wall_ms, self.monotonic_ms()) { wall_ms } else { 0 }
+        if self.majority_confirms(state, wall_ms, self.monotonic_ms()) { wall_ms } else { 0 }
     }
 
-    fn confirms(&self, state: &mut ClockState, wall_ms: u64, now_ms: u64) -> bool {
+    fn majority_confirms(&self, state: &mut ClockState, wall_ms: u64, now_ms: u64) -> bool {
         self.member_clocks(state)
             .majority_has_reached(wall_ms.saturating_sub(self.skew_max_ms), now_ms)
     }
@@ -216,13 +216,13 @@ impl NodeClock {
         let last = state.hybrid_clock.now(0);
         let second = median_time.later.ms() / 1000;
         // With too few clock samples, `second` could be arbitrarily wrong.
-        if last.ms() / 1000 > second && self.confirms(state, wall_ms, now_ms) {
+        if last.ms() / 1000 > second && self.majority_confirms(state, wall_ms, now_ms) {
             state.timeline.record(second, last);
         }
     }
 
     pub fn read(&self) -> ClockReading {
-        self.reading(&mut self.state.lock())
+        self.read_locked(&mut self.state.lock())
     }
 
     /// Returns the bounds on the cluster's time, which determine when TTLs start and expire.
@@ -230,7 +230,7 @@ impl NodeClock {
         self.read().middle
     }
 
-    fn reading(&self, state: &mut ClockState) -> ClockReading {
+    fn read_locked(&self, state: &mut ClockState) -> ClockReading {
         let wall_ms = self.wall_ms();
         let now_ms = self.monotonic_ms();
         let member_clocks = self.member_clocks(state);
@@ -267,7 +267,7 @@ impl NodeClock {
     fn is_too_far_ahead(&self, timestamp: Hlc, state: &mut ClockState) -> bool {
         // Most timestamps are not ahead at all, so avoid computing the median for them.
         timestamp > state.hybrid_clock.now(0)
-            && excessive_skew_ms(timestamp, self.reading(state).latest.ms(), self.skew_max_ms)
+            && excessive_skew_ms(timestamp, self.read_locked(state).latest.ms(), self.skew_max_ms)
                 .is_some()
     }
 
@@ -322,8 +322,8 @@ impl NodeClock {
 
     /// Returns the wall clock's offset from the median (positive if ahead), or `None` if the offset
     /// is small enough for this node to accept writes.
-    pub fn skewed_by_ms(&self) -> Option<i64> {
-        let by_ms = self.off_by_ms();
+    pub fn excessive_wall_skew_ms(&self) -> Option<i64> {
+        let by_ms = self.offset_from_median_ms();
         self.exceeds_skew(by_ms).then_some(by_ms)
     }
 
@@ -336,7 +336,7 @@ impl NodeClock {
         let by_ms = self.member_clocks(&mut state).median(wall_ms, now_ms).skew_ms(wall_ms);
         if self.exceeds_skew(by_ms) {
             WallClock::Skewed { by_ms }
-        } else if self.confirms(&mut state, wall_ms, now_ms) {
+        } else if self.majority_confirms(&mut state, wall_ms, now_ms) {
             WallClock::Confirmed
         } else {
             WallClock::Unconfirmed
@@ -344,13 +344,13 @@ impl NodeClock {
     }
 
     /// Returns how far our wall clock is ahead of `node`'s, or `None` without a sample.
-    pub fn ahead_of_ms(&self, node: NodeNum) -> Option<i64> {
+    pub fn offset_from_node_ms(&self, node: NodeNum) -> Option<i64> {
         let wall_ms = self.wall_ms();
         let now_ms = self.monotonic_ms();
         self.member_clocks(&mut self.state.lock()).skew_from_node_ms(node, wall_ms, now_ms)
     }
 
-    fn off_by_ms(&self) -> i64 {
+    fn offset_from_median_ms(&self) -> i64 {
         let wall_ms = self.wall_ms();
         self.median(&mut self.state.lock(), wall_ms).skew_ms(wall_ms)
     }
@@ -370,7 +370,7 @@ impl NodeClock {
 
     /// Returns how many milliseconds the hybrid clock is ahead of the median, if this exceeds
     /// `CLOCK_SKEW_MAX`.
-    pub fn hybrid_ahead_ms(&self) -> Option<u64> {
+    pub fn excessive_hlc_lead_ms(&self) -> Option<u64> {
         let mut state = self.state.lock();
         let median = self.median(&mut state, self.wall_ms());
         excessive_skew_ms(state.hybrid_clock.now(0), median.later().ms(), self.skew_max_ms)

@@ -4,7 +4,7 @@ use a3_ports::testing::ModelStore;
 use a3_ports::{NodeStateStore, Store, StoreError};
 use tokio::task::JoinHandle;
 
-use super::issuing::{CHECK_INTERVAL, WALL_MARGIN_MS};
+use super::issuing::{CHECK_INTERVAL, WALL_RESERVATION_MARGIN_MS};
 use super::*;
 use crate::testing::fakes::{FakeClock, FakeStore, topology};
 
@@ -117,7 +117,7 @@ async fn observed_timestamps_are_followed_up_to_the_skew_limit() {
     clock.observe(absurd);
     assert!(clock.now() < Hlc::from_ms(NOW_MS + 300_000));
     assert_eq!(clock.issue_reserved(absurd).await, None);
-    assert_eq!(clock.skewed_by_ms(), None);
+    assert_eq!(clock.excessive_wall_skew_ms(), None);
 }
 
 #[tokio::test(start_paused = true)]
@@ -169,12 +169,12 @@ async fn wall_clock_far_ahead_issues_no_timestamp_until_corrected() {
 
     sample_peers(&clock);
     assert!(clock.has_peer_sample());
-    assert_eq!(clock.skewed_by_ms(), Some(HOUR_MS as i64 - 20));
+    assert_eq!(clock.excessive_wall_skew_ms(), Some(HOUR_MS as i64 - 20));
     assert_eq!(clock.issue_reserved(Hlc::ZERO).await, None);
     assert_eq!(clock.median_time(), exactly(NOW_MS + 20), "values expire by the other clocks");
 
     world.wall.set(NOW_MS);
-    assert_eq!(clock.skewed_by_ms(), None);
+    assert_eq!(clock.excessive_wall_skew_ms(), None);
     let timestamp = clock.issue_reserved(Hlc::ZERO).await.unwrap();
     assert!(timestamp.ms() < NOW_MS + 1_000);
 }
@@ -188,14 +188,14 @@ async fn node_keeps_writing_after_its_clock_is_set_back_an_hour() {
 
     world.wall.set(NOW_MS);
     let last = clock.issue_reserved(Hlc::ZERO).await.unwrap();
-    assert_eq!(clock.skewed_by_ms(), None);
+    assert_eq!(clock.excessive_wall_skew_ms(), None);
     assert!(last > ahead);
     assert_eq!(clock.median_time(), exactly(NOW_MS), "its values expire in time");
 
     driver.abort();
     let (clock, _driver) = world.start().await;
     assert!(clock.issue_reserved(Hlc::ZERO).await.unwrap() > last);
-    assert_eq!(clock.skewed_by_ms(), None);
+    assert_eq!(clock.excessive_wall_skew_ms(), None);
 }
 
 #[tokio::test(start_paused = true)]
@@ -268,11 +268,11 @@ async fn clock_is_wrong_only_if_most_known_clocks_disagree() {
     let (clock, _driver) = world.start().await;
 
     clock.observe_wall(NodeNum(2), NOW_MS + HOUR_MS, Duration::ZERO);
-    assert!(clock.skewed_by_ms().is_some());
+    assert!(clock.excessive_wall_skew_ms().is_some());
     assert!(!clock.is_wall_clock_wrong(), "with two clocks, either may be wrong");
 
     clock.observe_wall(NodeNum(3), NOW_MS + HOUR_MS, Duration::ZERO);
-    assert!(clock.skewed_by_ms().is_some());
+    assert!(clock.excessive_wall_skew_ms().is_some());
     assert!(clock.is_wall_clock_wrong());
 }
 
@@ -321,7 +321,7 @@ async fn unconfirmed_wall_clock_gets_into_no_header_ballot_or_reservation() {
     let reserved = world.store.clock_reservation().await.unwrap();
     assert_eq!(
         [ballot, clock.now(), reserved].map(Hlc::ms),
-        [NOW_MS, NOW_MS, NOW_MS + WALL_MARGIN_MS]
+        [NOW_MS, NOW_MS, NOW_MS + WALL_RESERVATION_MARGIN_MS]
     );
 
     clock.observe_wall(NodeNum(2), NOW_MS + HOUR_MS, Duration::ZERO);

@@ -28,7 +28,7 @@ pub const CONCURRENT_KEYS: usize = 64;
 const SEQUENCE_LENGTH_MAX: usize = 32;
 /// A batch starts no more reads once it has read this many bytes. The reads that are already
 /// running can exceed the limit by up to [`CONCURRENT_KEYS`] values.
-const VALUE_BYTES_MAX: usize = 16 * 1024 * 1024;
+const BATCH_READ_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 #[derive(Clone, Debug)]
 pub enum BatchOperation {
@@ -110,7 +110,7 @@ impl Node {
                 matches!(&result, Err(BatchError::Failed(f)) if !f.kind.is_normal_result());
             results.push(result);
 
-            let sequence = leading_sequence(operations.as_slice());
+            let sequence = leading_conditional_writes(operations.as_slice());
             if sequence.len() > 1
                 && !has_failed
                 && Instant::now() < deadline
@@ -137,7 +137,9 @@ impl Node {
         }
 
         match operation {
-            BatchOperation::Get(_) if bytes_read.load(Ordering::Relaxed) >= VALUE_BYTES_MAX => {
+            BatchOperation::Get(_)
+                if bytes_read.load(Ordering::Relaxed) >= BATCH_READ_BYTES_MAX =>
+            {
                 Err(BatchError::ResponseFull)
             }
             BatchOperation::Get(get) => {
@@ -154,7 +156,7 @@ impl Node {
 }
 
 /// Returns as many conditional writes from the front of `operations` as fit into one message.
-fn leading_sequence(operations: &[BatchOperation]) -> Vec<ConditionalPut> {
+fn leading_conditional_writes(operations: &[BatchOperation]) -> Vec<ConditionalPut> {
     let mut sequence = Vec::new();
     let mut bytes = 0;
     for operation in operations.iter().take(SEQUENCE_LENGTH_MAX) {

@@ -137,7 +137,8 @@ impl Lister {
         page: &mut KeyPage,
         deadline: Instant,
     ) -> Result<(), Failure> {
-        let Some(ListedKey { key, .. }) = page.items.pop_if(|item| item.lacks_huge_value()) else {
+        let Some(ListedKey { key, .. }) = page.items.pop_if(|item| item.is_huge_value_omitted())
+        else {
             return Ok(());
         };
 
@@ -194,7 +195,7 @@ impl Lister {
                 // The scans failed only because the deadline passed, so return the keys found so
                 // far.
                 ListingState::Failed if Instant::now() >= deadline => {
-                    return page_at_deadline(machine);
+                    return partial_page_on_timeout(machine);
                 }
                 ListingState::Failed => {
                     return Err(listing_failure(&machine, FailureKind::Unavailable));
@@ -214,7 +215,7 @@ impl Lister {
                     ..
                 }) if theirs > epoch => {
                     if timeout_at(deadline, self.consensus.fetch_from(from)).await.is_err() {
-                        return page_at_deadline(machine);
+                        return partial_page_on_timeout(machine);
                     }
                     let ring = self.parts.routing.ring().filter(|ring| ring.epoch() > epoch);
                     let ring =
@@ -232,9 +233,9 @@ impl Lister {
                     machine.on_reply(scan_number, reply, &reachability)
                 }
                 ScanEvent::ScanTimedOut(scan_number) => {
-                    machine.on_silence(scan_number, &reachability)
+                    machine.on_source_timeout(scan_number, &reachability)
                 }
-                ScanEvent::DeadlinePassed => return page_at_deadline(machine),
+                ScanEvent::DeadlinePassed => return partial_page_on_timeout(machine),
             };
         }
     }
@@ -292,7 +293,7 @@ fn quorum_read(key: &Key, deadline: Instant) -> Get {
 }
 
 /// Returns the keys that were resolved by the deadline, or a failure if there was no progress.
-fn page_at_deadline(machine: ListingMachine) -> Result<KeyPage, ListingFailure> {
+fn partial_page_on_timeout(machine: ListingMachine) -> Result<KeyPage, ListingFailure> {
     if machine.has_advanced() {
         return Ok(machine.into_page());
     }

@@ -22,8 +22,11 @@ impl Lister {
         }
 
         let refused = |reason: &str| Err(PeerError::Refused(reason.to_owned()));
-        let missed =
-            self.parts.routing.topology().map(|topology| self.parts.missed_slots(&topology));
+        let missed = self
+            .parts
+            .routing
+            .topology()
+            .map(|topology| self.parts.slots_with_missed_purge(&topology));
         if missed.unwrap_or_default().iter().any(|slot| scan.slots.contains(slot)) {
             return refused(
                 "the node missed a purge and is still transferring some of these slots",

@@ -4,7 +4,7 @@ use std::sync::OnceLock;
 
 use a3_ports::testing::ModelStore;
 use a3_ports::{ReplicaCall, ReplyTo, StoreError};
-use a3_types::{Content, Hlc, Record, ScanRequest, Version, Writer};
+use a3_types::{Content, Hlc, Record, ScanRequest, Version, WriterId};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::time::sleep;
@@ -107,7 +107,7 @@ impl Cluster {
         let key = Key::new(name.to_owned()).unwrap();
         let ring = self.lister(ONE).parts.routing.ring().unwrap();
         let hlc = Hlc::from_ms(NOW_MS);
-        let record = Record::new(&key, Version::plain(hlc, Writer(1)), hlc, Content::value("v"));
+        let record = Record::new(&key, Version::plain(hlc, WriterId(1)), hlc, Content::value("v"));
         for node in ring.placement(ring.token(&key).slot()).home_replicas() {
             self.stores[&node].put(&key, record.clone());
         }

@@ -17,7 +17,7 @@ use crate::shared::event_log::EventKind;
 const UPDATE_INTERVAL: Duration = Duration::from_millis(250);
 /// A node normally receives a request about once per gossip interval. After this many intervals
 /// without one, it suspects that its peers cannot reach it.
-const SILENT_INTERVALS_MAX: u32 = 3;
+const INTERVALS_WITHOUT_REQUESTS_MAX: u32 = 3;
 
 const DEGRADATION_CAUSES: [&str; Degradation::ALL.len()] = {
     let [a, b, c, d, e, f] = Degradation::ALL;
@@ -74,7 +74,7 @@ fn measure(parts: &NodeParts, members: &[Member]) -> Measurements {
 
     // No incoming requests are expected until the node has joined and started gossiping.
     let is_gossiping = parts.directory.info(parts.me).is_some();
-    let silence_max = parts.options.gossip_interval * SILENT_INTERVALS_MAX;
+    let silence_max = parts.options.gossip_interval * INTERVALS_WITHOUT_REQUESTS_MAX;
     Measurements {
         vitals: parts.store.vitals(),
         peers: members.iter().filter_map(measure_peer).collect(),

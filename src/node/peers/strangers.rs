@@ -17,7 +17,7 @@ pub(crate) fn refuse_deliveries(
     instance: InstanceId,
     batch: &mut Deliveries,
 ) {
-    let Some(epoch) = routing.epoch_if_unlisted(from, instance) else { return };
+    let Some(epoch) = routing.epoch_if_not_member(from, instance) else { return };
     for delivery in std::mem::take(batch) {
         if delivery.call.epoch == epoch {
             delivery.reply_to.send(Ok(ReplicaReply::Refused(Refusal::NotMember)));
@@ -62,7 +62,7 @@ pub(crate) fn check_request(
         | PeerRequest::Changes { epoch, .. } => Some(*epoch),
     };
 
-    match routing.epoch_if_unlisted(from.node, from.instance) {
+    match routing.epoch_if_not_member(from.node, from.instance) {
         Some(current) if request_epoch.is_none_or(|epoch| epoch == current) => {
             Err(PeerError::Refused("the sender is not a member of the cluster".into()))
         }

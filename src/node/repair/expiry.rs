@@ -37,7 +37,7 @@ pub(crate) async fn run(parts: NodeParts, has_joined: impl Fn() -> bool) {
             continue;
         }
 
-        let result = expire_values(&parts).await.and(expire_results(&parts).await);
+        let result = expire_values(&parts).await.and(expire_idempotency_results(&parts).await);
         if let Err(error) = &result
             && !was_failing
         {
@@ -51,7 +51,7 @@ pub(crate) async fn run(parts: NodeParts, has_joined: impl Fn() -> bool) {
 }
 
 /// Deletes the results stored under idempotency keys once their retention period is over.
-async fn expire_results(parts: &NodeParts) -> Result<(), StoreError> {
+async fn expire_idempotency_results(parts: &NodeParts) -> Result<(), StoreError> {
     let NodeParts { store, clock, .. } = parts;
     while clock.has_peer_sample() {
         let deleted =
@@ -73,7 +73,7 @@ pub(super) async fn expire_values(parts: &NodeParts) -> Result<(), StoreError> {
     // accept as a new write.
     let topology = parts.routing.topology();
     let has_missed_purge =
-        topology.is_some_and(|topology| !parts.missed_slots(&topology).is_empty());
+        topology.is_some_and(|topology| !parts.slots_with_missed_purge(&topology).is_empty());
     if !clock.has_peer_sample() || has_missed_purge {
         return Ok(());
     }
@@ -101,7 +101,7 @@ pub(super) async fn expire_values(parts: &NodeParts) -> Result<(), StoreError> {
 mod tests {
     use std::sync::Arc;
 
-    use a3_types::{Content, Key, NodeNum, Record, ReplicaRequest, Version, Writer};
+    use a3_types::{Content, Key, NodeNum, Record, ReplicaRequest, Version, WriterId};
 
     use super::*;
     use crate::testing::fakes::{FakeClock, FakePeers, FakeStore, topology};
@@ -119,7 +119,7 @@ mod tests {
             Content::Value { bytes: "v".into(), content_type: None, expires_at_ms: Some(WALL + n) };
         Record::new(
             &key(n),
-            Version::plain(Hlc::from_ms(WALL), Writer(1)),
+            Version::plain(Hlc::from_ms(WALL), WriterId(1)),
             Hlc::from_ms(WALL),
             content,
         )

@@ -33,7 +33,7 @@ pub struct OperationProgress {
 
 impl OperationProgress {
     /// Sets how many peers the operation will run a round with.
-    pub(crate) fn expect_peers(&self, peers: u64) {
+    pub(crate) fn set_peer_count(&self, peers: u64) {
         self.peers.store(peers, Ordering::Relaxed);
     }
 
@@ -270,7 +270,7 @@ mod tests {
         let (view, progress) = operations.begin(id, "repair", false, 1_000);
         assert_eq!((view.state, view.total, view.eta_ms), (OperationState::Running, None, None));
 
-        progress.expect_peers(2);
+        progress.set_peer_count(2);
         progress.add_peer(40);
         progress.add_completed_leaves(10);
         tokio::time::advance(std::time::Duration::from_secs(5)).await;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use a3_ports::NodeState;
-use a3_protocol::peers::service::{Ability, can_serve_conditional_writes, can_serve_writes};
+use a3_protocol::peers::service::{ServiceLevel, can_serve_conditional_writes, can_serve_writes};
 use a3_protocol::topology::recovery;
 use a3_protocol::topology::ring::{Ring, SlotHealth};
 use a3_types::{Hlc, Key, Member, NodeNum, Slot};
@@ -107,14 +107,14 @@ impl Node {
         // timeout, because a slow member may reply too late.
         let limit = |node| {
             if serves(node) {
-                Ability::allowed_by_topology(node, &ring)
+                ServiceLevel::allowed_by_topology(node, &ring)
             } else {
-                Ability::Unavailable
+                ServiceLevel::Unavailable
             }
         };
-        let eventual_ability = |node| Ability::for_node(node, &health_view).min(limit(node));
+        let eventual_ability = |node| ServiceLevel::for_node(node, &health_view).min(limit(node));
         let timely_ability =
-            |node| Ability::for_node_unless_slow(node, &health_view).min(limit(node));
+            |node| ServiceLevel::for_node_unless_slow(node, &health_view).min(limit(node));
 
         let placements = || Slot::all().map(|slot| ring.placement(slot));
         let slots_without_writes =
@@ -139,7 +139,7 @@ impl Node {
             slots_unavailable: slots.unavailable,
             slots_total: Slot::COUNT,
             slots_uncovered: placements().filter(|p| !p.overlaps_every_majority(serves)).count(),
-            needs_recovery: recovery::is_needed_without(ring.topology(), &down, &not_ready),
+            needs_recovery: recovery::is_needed_if_members_lost(ring.topology(), &down, &not_ready),
             can_shrink: rf > 1 && live_owners >= rf,
             members_down: down,
             members_not_ready: not_ready,

@@ -13,7 +13,7 @@ use a3_ports::{HintTotals, NodeInfo};
 use a3_protocol::peers::health_view::ClusterHealthView;
 use a3_protocol::topology::spread::SlotDistribution;
 use a3_types::{
-    ClusterId, Degradation, Epoch, Features, InstanceId, Key, NodeNum, Slot, Token, Topology,
+    ClusterId, Degradation, Epoch, FeatureLevel, InstanceId, Key, NodeNum, Slot, Token, Topology,
 };
 
 use super::shared::directory::Liveness;
@@ -52,11 +52,11 @@ pub struct ClusterView {
     pub epoch: Epoch,
     pub rf: u8,
     /// The feature level that the cluster currently uses.
-    pub features: Features,
+    pub features: FeatureLevel,
     /// The highest feature level that this node supports.
-    pub features_supported: Features,
+    pub features_supported: FeatureLevel,
     /// The limit on the feature level that is configured on this node, if any.
-    pub features_max: Option<Features>,
+    pub features_max: Option<FeatureLevel>,
     pub members: Vec<MemberView>,
 }
 
@@ -146,7 +146,7 @@ pub struct RingView {
 
 impl RingView {
     /// Evaluates how well the replicas are spread across members and zones.
-    pub fn spread(&self) -> SlotDistribution {
+    pub fn slot_distribution(&self) -> SlotDistribution {
         SlotDistribution::from_topology(&self.topology)
     }
 }

@@ -65,7 +65,7 @@ impl Node {
     }
 
     fn check_skew(&self) -> Check {
-        let Some(skew_ms) = self.parts.clock.skewed_by_ms() else {
+        let Some(skew_ms) = self.parts.clock.excessive_wall_skew_ms() else {
             let detail = "is in sync with the clocks of the other members".into();
             return Check { name: CLOCK_CHECK, ok: true, detail };
         };

@@ -17,7 +17,7 @@ use crate::shared::event_log::EventKind;
 use crate::shared::health::PeerHealthTable;
 
 /// How many manual repairs may be in progress. More are rejected, since they would only queue up.
-pub const REPAIRS_MAX: usize = 4;
+pub const CONCURRENT_REPAIRS_MAX: usize = 4;
 
 /// How long a repair waits for an unreachable peer, which may have just restarted or may only have
 /// stalled for a moment.
@@ -28,7 +28,7 @@ const PEER_RETURN_TIMEOUT: Duration = Duration::from_secs(5);
 pub enum RepairRefused {
     #[error("the node has not joined a cluster yet")]
     NoCluster,
-    #[error("{REPAIRS_MAX} repairs are already running on this node; try again later")]
+    #[error("{CONCURRENT_REPAIRS_MAX} repairs are already running on this node; try again later")]
     TooManyRunning,
 }
 
@@ -46,7 +46,7 @@ impl Node {
     pub fn repair(&self, request: RepairRequest) -> Result<OperationView, RepairRefused> {
         let ring = self.parts.routing.ring().ok_or(RepairRefused::NoCluster)?;
         let peers = self.anti_entropy.peers_sharing_slots(&ring);
-        if self.operations.running_count() >= REPAIRS_MAX {
+        if self.operations.running_count() >= CONCURRENT_REPAIRS_MAX {
             return Err(RepairRefused::TooManyRunning);
         }
 
@@ -145,7 +145,7 @@ async fn run_repair(
     progress: &OperationProgress,
 ) -> OperationState {
     let mut failures = Vec::new();
-    progress.expect_peers(peers.len() as u64);
+    progress.set_peer_count(peers.len() as u64);
 
     for (peer, peers_tried) in peers.iter().zip(1..) {
         let deadline = Instant::now() + PEER_RETURN_TIMEOUT;
@@ -175,3 +175,7 @@ async fn run_repair(
         OperationState::Failed(failures.join("; "))
     }
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use CONCURRENT_REPAIRS_MAX as REPAIRS_MAX;

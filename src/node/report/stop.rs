@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use a3_ports::{NodeInfo, NodeState};
 use a3_protocol::peers::health_view::ClusterHealthView;
-use a3_protocol::peers::service::{Ability, StopCost};
+use a3_protocol::peers::service::{ServiceLevel, StopCost};
 use a3_types::text::pluralize;
 use a3_types::{Degradation, Member, NodeNum};
 use futures_util::future::join_all;
@@ -39,13 +39,14 @@ impl MemberReports {
         }
     }
 
-    fn ability(&self, node: NodeNum) -> Ability {
+    fn service_level(&self, node: NodeNum) -> ServiceLevel {
         let is_serving =
             self.status_reports.get(&node).is_some_and(|info| info.state == NodeState::Serving);
-        if is_serving && !self.health_view.has_degradation(node, Degradation::Unreached) {
-            Ability::for_node_unless_slow(node, &self.health_view)
+        if is_serving && !self.health_view.has_degradation(node, Degradation::UnreachableFromPeers)
+        {
+            ServiceLevel::for_node_unless_slow(node, &self.health_view)
         } else {
-            Ability::Unavailable
+            ServiceLevel::Unavailable
         }
     }
 
@@ -63,7 +64,7 @@ impl Node {
         topology.member(stopping)?;
 
         let reports = self.collect_reports(&topology.members).await;
-        let cost = StopCost::compute(&ring, stopping, |node| reports.ability(node));
+        let cost = StopCost::compute(&ring, stopping, |node| reports.service_level(node));
         let others = || topology.members.iter().map(|m| m.node).filter(|node| *node != stopping);
 
         let mut reasons = Vec::new();
@@ -80,7 +81,9 @@ impl Node {
         }
 
         // A member that has just restarted should receive its hints before the next one stops.
-        for node in others().filter(|node| reports.ability(*node) >= Ability::ServesWrites) {
+        for node in
+            others().filter(|node| reports.service_level(*node) >= ServiceLevel::ServesWrites)
+        {
             let hints = reports.hints_owed_to(node);
             if hints > 0 {
                 reasons.push(format!("{node} has yet to receive {}", pluralize(hints, "hint")));

@@ -109,7 +109,7 @@ impl PeerHealthTable {
     }
 
     /// Returns how long a read waits for `node` before also asking another home replica.
-    pub fn timeout_with_spare(&self, node: NodeNum) -> Duration {
+    pub fn hedged_read_timeout(&self, node: NodeNum) -> Duration {
         let shortest = Duration::from_micros(self.shortest_timeout_us.load(Ordering::Relaxed));
         self.with_peer(node, |peer| peer.hedged_read_timeout(shortest))
     }
@@ -143,7 +143,7 @@ impl PeerHealthTable {
     }
 
     /// Whether the node's health is uncertain, so that it should be probed more often.
-    pub fn is_in_doubt(&self, node: NodeNum) -> bool {
+    pub fn needs_more_probes(&self, node: NodeNum) -> bool {
         self.with_peer(node, PeerHealth::needs_more_probes)
     }
 
@@ -210,7 +210,7 @@ impl PeerHealthTable {
         // If no peer can reach this node, it receives no gossip and would consider everyone down.
         // In that case, rely on replies alone.
         let is_down = liveness == Liveness::Down
-            && !self.view().has_degradation(self.me, Degradation::Unreached);
+            && !self.view().has_degradation(self.me, Degradation::UnreachableFromPeers);
 
         let mut entries = self.entries.lock();
         let entry = entries.entry(node).or_default();
@@ -237,7 +237,7 @@ impl PeerHealthTable {
     }
 
     /// Returns how long the node has been missing, if gossip reports it as down.
-    pub fn down_for(&self, node: NodeNum) -> Option<Duration> {
+    pub fn downtime(&self, node: NodeNum) -> Option<Duration> {
         let entries = self.entries.lock();
         let entry = entries.get(&node).filter(|entry| entry.liveness == Some(Liveness::Down))?;
         entry.missing_since.map(|since| since.elapsed())

@@ -72,7 +72,7 @@ impl Routing {
     }
 
     /// Returns the current epoch if `instance` is not the current incarnation of member `node`.
-    pub fn epoch_if_unlisted(&self, node: NodeNum, instance: InstanceId) -> Option<Epoch> {
+    pub fn epoch_if_not_member(&self, node: NodeNum, instance: InstanceId) -> Option<Epoch> {
         let newest = self.newest_topology.read();
         let topology = newest.as_ref()?.ring.topology();
         let is_listed = topology.member(node).is_some_and(|member| member.instance == instance);
@@ -276,7 +276,7 @@ mod tests {
     use a3_ports::testing::ModelStore;
     use a3_protocol::topology::change::{TopologyRequest, abort, begin};
     use a3_protocol::topology::recovery::{MemberCondition, recovered_topology};
-    use a3_types::{Content, Hlc, InstanceId, Key, Record, Version, Writer};
+    use a3_types::{Content, Hlc, InstanceId, Key, Record, Version, WriterId};
 
     use super::*;
     use crate::testing::fakes::{FakePeers, FakeStore, topology};
@@ -298,7 +298,7 @@ mod tests {
     }
 
     fn record(key: &Key) -> Record {
-        Record::new(key, Version::plain(Hlc(5), Writer(1)), Hlc(5), Content::value("v"))
+        Record::new(key, Version::plain(Hlc(5), WriterId(1)), Hlc(5), Content::value("v"))
     }
 
     #[tokio::test]

@@ -84,7 +84,7 @@ impl RoundRecorder {
             Err(error) => {
                 let detail = error.to_string();
                 self.recorder.record_peer_step(
-                    TraceStepKind::Silence,
+                    TraceStepKind::NoReply,
                     request.to,
                     "no reply",
                     &detail,

@@ -8,11 +8,11 @@ use a3_types::KeyChange;
 use super::Cursor;
 
 /// The target size of one serialized update. It limits how much is buffered for a slow client.
-const UPDATE_BYTES: usize = 8 * 1024;
+const UPDATE_TARGET_BYTES: usize = 8 * 1024;
 /// The size of a serialized change, not counting its key.
 const TEXT_OVERHEAD_BYTES: usize = 128;
 /// The allocator's overhead for an entry's two allocations: its key and its serialized change.
-const ALLOCATION_BYTES: usize = 48;
+const ALLOCATOR_OVERHEAD_BYTES: usize = 48;
 
 #[derive(Debug)]
 pub(super) struct ChangeEntry {
@@ -44,7 +44,7 @@ impl ChangeEntry {
 
     fn bytes(&self) -> usize {
         let key_bytes = self.change.key.as_bytes().len();
-        size_of::<Self>() + ALLOCATION_BYTES + key_bytes + self.text_bytes_max
+        size_of::<Self>() + ALLOCATOR_OVERHEAD_BYTES + key_bytes + self.text_bytes_max
     }
 }
 
@@ -62,7 +62,7 @@ impl Batch {
     pub(super) fn bytes(&self) -> usize {
         let cursor = size_of::<Cursor>() + size_of_val(&self.cursor.places[..]);
         let entries: usize = self.entries.iter().map(ChangeEntry::bytes).sum();
-        size_of::<Self>() + 2 * ALLOCATION_BYTES + cursor + entries
+        size_of::<Self>() + 2 * ALLOCATOR_OVERHEAD_BYTES + cursor + entries
     }
 
     /// Collects the changes that match `is_wanted`, starting at index `from`, until they fill one
@@ -76,7 +76,7 @@ impl Batch {
             (from..self.entries.len()).filter(|index| is_wanted(&self.entries[*index]));
         let mut indexes = Vec::new();
         let mut bytes = 0;
-        while bytes < UPDATE_BYTES
+        while bytes < UPDATE_TARGET_BYTES
             && let Some(index) = wanted.next()
         {
             bytes += self.entries[index].text_bytes_max;

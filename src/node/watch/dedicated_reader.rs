@@ -49,13 +49,13 @@ const OVERLAP_RETENTION_MAX: Duration = Duration::from_secs(600);
 pub(super) struct HandoverOverlap {
     pub(super) reported_versions: ReportedVersions,
     cursor: Cursor,
-    is_passed: AtomicBool,
+    has_ended: AtomicBool,
 }
 
 impl HandoverOverlap {
     /// Records that the watch has consumed the shared feed up to `cursor`.
     pub(super) fn on_cursor(&self, cursor: &Cursor) {
-        self.is_passed.fetch_or(cursor.has_passed(&self.cursor), Ordering::Relaxed);
+        self.has_ended.fetch_or(cursor.has_passed(&self.cursor), Ordering::Relaxed);
     }
 }
 
@@ -140,9 +140,9 @@ impl DedicatedReader {
     async fn read_until_handover(&mut self, feed: &Feed) -> Result<Subscription, FeedEnd> {
         let mut lag = Duration::ZERO;
         loop {
-            self.memory.resize_for(self.reader.machine.reported_mut());
+            self.memory.resize_for(self.reader.machine.reported_versions_mut());
             self.wait_for_client(feed, &mut lag).await?;
-            if let Some(subscription) = self.try_to_share() {
+            if let Some(subscription) = self.try_join_shared_feed() {
                 return Ok(subscription);
             }
 
@@ -182,7 +182,7 @@ impl DedicatedReader {
     }
 
     /// Subscribes to the shared feed. Returns the subscription once the reader has caught up.
-    fn try_to_share(&mut self) -> Option<Subscription> {
+    fn try_join_shared_feed(&mut self) -> Option<Subscription> {
         if !self.watches.should_use_shared_feed() {
             self.reader.poll_timeout = POLL_TIMEOUT;
             self.shared_subscription = None;
@@ -206,7 +206,7 @@ impl DedicatedReader {
             }
         }
 
-        if !self.has_reached_target() {
+        if !self.has_caught_up_with_shared_feed() {
             return None;
         }
         self.shared_subscription.take().map(|(subscription, _)| subscription)
@@ -214,7 +214,7 @@ impl DedicatedReader {
 
     /// Whether the reader has reported every change up to the point where its subscription to the
     /// shared feed starts.
-    fn has_reached_target(&self) -> bool {
+    fn has_caught_up_with_shared_feed(&self) -> bool {
         let Some((subscription, since_ms)) = &self.shared_subscription else { return false };
         let ReaderProgress { cursor, busy_members, .. } = &subscription.start;
         let machine = &self.reader.machine;
@@ -236,21 +236,21 @@ impl DedicatedReader {
     ) {
         let Self { watches, mut reader, mut memory, .. } = self;
         let cursor = reader.machine.cursor();
-        let reported_versions = std::mem::take(reader.machine.reported_mut());
+        let reported_versions = std::mem::take(reader.machine.reported_versions_mut());
         drop(reader);
         memory.shrink_to_fit(&reported_versions);
 
         let overlap = Arc::new(HandoverOverlap {
             reported_versions,
             cursor,
-            is_passed: AtomicBool::new(false),
+            has_ended: AtomicBool::new(false),
         });
         drop(handover.send(Handover { subscription, overlap: Arc::downgrade(&overlap) }));
         own_feed.close(FeedEnd::Detached);
 
         let handed_over_at = Instant::now();
         while overlap.reported_versions.bytes() > 0 && Arc::weak_count(&overlap) > 0 {
-            let is_passed = overlap.is_passed.load(Ordering::Relaxed);
+            let is_passed = overlap.has_ended.load(Ordering::Relaxed);
             let retention = match (is_passed, watches.memory.has_waiters()) {
                 (true, true) => Duration::ZERO,
                 (false, true) => Duration::from_millis(WRITE_IN_FLIGHT_MS),

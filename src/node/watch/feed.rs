@@ -61,9 +61,9 @@ struct FeedState {
     /// The total size of `batches`.
     bytes: usize,
     /// The sequence number of the oldest batch.
-    first_batch: u64,
+    oldest_batch_number: u64,
     /// The subscribers' inboxes, by prefix and subscription number.
-    by_prefix: BTreeMap<Bytes, BTreeMap<u64, Arc<Inbox>>>,
+    inboxes_by_prefix: BTreeMap<Bytes, BTreeMap<u64, Arc<Inbox>>>,
     /// The lengths of all prefixes that were ever subscribed to. To find a key's subscribers, only
     /// its prefixes of these lengths need to be looked up.
     prefix_lengths: BTreeSet<usize>,
@@ -86,8 +86,8 @@ impl Feed {
             end_reason: None,
             batches: VecDeque::new(),
             bytes: 0,
-            first_batch: 0,
-            by_prefix: BTreeMap::new(),
+            oldest_batch_number: 0,
+            inboxes_by_prefix: BTreeMap::new(),
             prefix_lengths: BTreeSet::new(),
             last_subscription_number: 0,
             sequence_at_last_subscribe: 0,
@@ -108,7 +108,11 @@ impl Feed {
         let number = state.last_subscription_number;
         let inbox = Arc::<Inbox>::default();
         state.prefix_lengths.insert(prefix.len());
-        state.by_prefix.entry(prefix.clone()).or_default().insert(number, Arc::clone(&inbox));
+        state
+            .inboxes_by_prefix
+            .entry(prefix.clone())
+            .or_default()
+            .insert(number, Arc::clone(&inbox));
 
         Subscription {
             feed: Arc::clone(self),
@@ -125,7 +129,7 @@ impl Feed {
     }
 
     pub(super) fn has_subscribers(&self) -> bool {
-        !self.state.lock().by_prefix.is_empty()
+        !self.state.lock().inboxes_by_prefix.is_empty()
     }
 
     /// Whether a subscriber has read any changes since the previous call.
@@ -149,7 +153,7 @@ impl Feed {
         let changes = changes.iter().map(|change| (change, None));
 
         // Keep only the changes that somebody is watching.
-        let number = state.first_batch + state.batches.len() as u64;
+        let number = state.oldest_batch_number + state.batches.len() as u64;
         let mut entries = Vec::new();
         for (change, earlier_report) in repeats.chain(changes) {
             if state.notify_subscribers(change, number) {
@@ -202,7 +206,8 @@ impl FeedState {
     fn notify_subscribers(&self, change: &KeyChange, batch: u64) -> bool {
         let key = change.key.as_bytes();
         let prefix_lengths = self.prefix_lengths.range(..=key.len()).rev();
-        let prefixes = prefix_lengths.filter_map(|length| self.by_prefix.get(&key[..*length]));
+        let prefixes =
+            prefix_lengths.filter_map(|length| self.inboxes_by_prefix.get(&key[..*length]));
 
         let mut is_watched = false;
         for inbox in prefixes.flat_map(BTreeMap::values) {
@@ -225,12 +230,12 @@ impl FeedState {
             && let Some(oldest) = self.batches.pop_front()
         {
             self.bytes -= oldest.bytes();
-            self.first_batch += 1;
+            self.oldest_batch_number += 1;
         }
     }
 
     fn inboxes(&self) -> impl Iterator<Item = &Arc<Inbox>> {
-        self.by_prefix.values().flat_map(BTreeMap::values)
+        self.inboxes_by_prefix.values().flat_map(BTreeMap::values)
     }
 }
 
@@ -294,8 +299,10 @@ impl Subscription {
         }
 
         // If the batch has been evicted, the subscriber has fallen too far behind.
-        let index =
-            unread.start.checked_sub(state.first_batch).and_then(|i| usize::try_from(i).ok());
+        let index = unread
+            .start
+            .checked_sub(state.oldest_batch_number)
+            .and_then(|i| usize::try_from(i).ok());
         let batch = index.and_then(|index| state.batches.get(index)).ok_or(FeedEnd::Detached)?;
         Ok(UnreadState::Batch(Arc::clone(batch)))
     }
@@ -329,7 +336,7 @@ impl Subscription {
 
 impl Drop for Subscription {
     fn drop(&mut self) {
-        let by_prefix = &mut self.feed.state.lock().by_prefix;
+        let by_prefix = &mut self.feed.state.lock().inboxes_by_prefix;
         if let Some(inboxes) = by_prefix.get_mut(&self.prefix) {
             inboxes.remove(&self.number);
             if inboxes.is_empty() {

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 
 use a3_protocol::watch::{REPORTED_KEYS_BYTES_MAX, ReportedVersions};
-use a3_types::limits::{CHANGES_BYTES_MAX, CHANGES_PAGE_MAX};
+use a3_types::limits::{CHANGES_PAGE_BYTES_MAX, CHANGES_PER_PAGE_MAX};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -15,11 +15,11 @@ const MIB: usize = 1024 * 1024;
 const WATCH_BYTES_MIN: usize = 8 * MIB;
 const WATCH_BYTES_MAX: usize = 1024 * MIB;
 /// The estimated memory used by one page of changes, including the network message that carried it.
-const PAGE_BYTES: usize = CHANGES_BYTES_MAX + CHANGES_PAGE_MAX * 160;
+const PAGE_BYTES: usize = CHANGES_PAGE_BYTES_MAX + CHANGES_PER_PAGE_MAX * 160;
 /// The minimum memory that each reader gets for remembering which versions it has reported.
 const REPORTED_VERSIONS_BYTES_MIN: usize = 64 * 1024;
 /// The memory used by one request that is waiting for a change.
-const REQUEST_BYTES: usize = 2 * 1024;
+const BYTES_PER_WAITING_REQUEST: usize = 2 * 1024;
 
 // How the budget is divided, in sixteenths.
 const LOG_SHARE: usize = 6;
@@ -45,7 +45,7 @@ pub(super) struct WatchMemory {
 struct ClientQueue {
     /// A reader must hold this lock to wait for the global memory pool. Each client thus has at
     /// most one waiter there, so clients are served round-robin.
-    head_of_queue: tokio::sync::Mutex<()>,
+    waiter_lock: tokio::sync::Mutex<()>,
     /// Limits how much of the pool this client may use.
     client_quota: Arc<Semaphore>,
 }
@@ -82,22 +82,22 @@ impl WatchMemory {
     }
 
     pub(super) fn requests_max(&self) -> usize {
-        REQUESTS_SHARE * self.unit_bytes / REQUEST_BYTES
+        REQUESTS_SHARE * self.unit_bytes / BYTES_PER_WAITING_REQUEST
     }
 
     /// Returns how many readers one client can have.
     pub(super) fn readers_max(&self, members: usize) -> usize {
-        self.share_bytes() / self.reader_bytes(members)
+        self.client_quota_bytes() / self.reader_bytes(members)
     }
 
-    fn share_bytes(&self) -> usize {
+    fn client_quota_bytes(&self) -> usize {
         READERS_SHARE * self.unit_bytes / 4 * 3
     }
 
     /// Returns how much memory to reserve for one reader. It is capped at one client's share, so
     /// that a reader can start even in a very large cluster.
     fn reader_bytes(&self, members: usize) -> usize {
-        (members * PAGE_BYTES + REPORTED_VERSIONS_BYTES_MIN).min(self.share_bytes())
+        (members * PAGE_BYTES + REPORTED_VERSIONS_BYTES_MIN).min(self.client_quota_bytes())
     }
 
     /// Whether any watch is waiting for reader memory.
@@ -116,7 +116,7 @@ impl WatchMemory {
         let queue = self.queue((client.to_owned(), is_resuming));
 
         let _waiting = self.waiters.enter();
-        let _permit = queue.head_of_queue.lock().await;
+        let _permit = queue.waiter_lock.lock().await;
         Some(ReaderMemory {
             client_quota: Arc::clone(&queue.client_quota).acquire_many_owned(bytes).await.ok()?,
             base_memory: Arc::clone(&self.reader_budget).acquire_many_owned(bytes).await.ok()?,
@@ -133,9 +133,9 @@ impl WatchMemory {
             return queue;
         }
 
-        let client_quota = Arc::new(Semaphore::new(self.share_bytes()));
+        let client_quota = Arc::new(Semaphore::new(self.client_quota_bytes()));
         let queue =
-            Arc::new(ClientQueue { head_of_queue: tokio::sync::Mutex::default(), client_quota });
+            Arc::new(ClientQueue { waiter_lock: tokio::sync::Mutex::default(), client_quota });
         queues.retain(|_, queue| queue.strong_count() > 0);
         queues.insert(key, Arc::downgrade(&queue));
         queue

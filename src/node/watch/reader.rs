@@ -24,7 +24,7 @@ use crate::kv::request::FailureKind;
 /// How long a member waits for a change before it replies that there is none.
 pub(super) const POLL_TIMEOUT: Duration = Duration::from_secs(2);
 /// A member is considered unresponsive after this long without a successful reply to a poll.
-const SILENCE_TIMEOUT: Duration = Duration::from_secs(6);
+const UNRESPONSIVE_MEMBER_TIMEOUT: Duration = Duration::from_secs(6);
 /// Interval between checks for silent members.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Extra time allowed for a poll's reply, on top of the time that the member may wait for a change.
@@ -154,7 +154,8 @@ impl LogReader {
 
     fn is_responsive(&self, node: NodeNum) -> bool {
         self.polling_time
-            < self.last_page_at.get(&node).copied().unwrap_or_default() + SILENCE_TIMEOUT
+            < self.last_page_at.get(&node).copied().unwrap_or_default()
+                + UNRESPONSIVE_MEMBER_TIMEOUT
     }
 
     /// Waits until enough members have replied, and activates the watch. A new watch also waits
@@ -221,7 +222,7 @@ impl LogReader {
         if let Some(ring) = self.watches.parts.routing.ring()
             && ring.epoch() != self.machine.epoch()
         {
-            self.machine.move_to(ring)?;
+            self.machine.switch_ring(ring)?;
         }
 
         match &mut self.paused_members {

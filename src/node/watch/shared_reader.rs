@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use a3_types::WatchFilter;
-use a3_types::limits::{CHANGES_BYTES_MAX, CHANGES_PAGE_MAX};
+use a3_types::limits::{CHANGES_PAGE_BYTES_MAX, CHANGES_PER_PAGE_MAX};
 use bytes::Bytes;
 use tokio::time::Instant;
 
@@ -82,7 +82,7 @@ async fn publish_changes(mut reader: LogReader, feed: &Feed) -> Result<(), Watch
 
         let pending = changes.iter().chain(repeats.iter().map(|(change, _)| change));
         let key_bytes: usize = pending.map(|change| change.key.as_bytes().len()).sum();
-        let is_full = key_bytes >= CHANGES_BYTES_MAX || changes.len() >= CHANGES_PAGE_MAX;
+        let is_full = key_bytes >= CHANGES_PAGE_BYTES_MAX || changes.len() >= CHANGES_PER_PAGE_MAX;
         if changes.is_empty() || is_full || Instant::now() >= next_batch_at {
             if !changes.is_empty() {
                 next_batch_at = Instant::now() + BATCH_INTERVAL;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use a3_protocol::access::{AccessList, ListedToken};
-use a3_types::{AccessId, Hlc, Identity, Topology, Vote};
+use a3_types::{AccessTokenId, Hlc, Identity, Topology, Vote};
 
 use super::StoreFuture;
 
@@ -44,7 +44,7 @@ pub trait NodeStateStore: Send + Sync {
     fn access_list(&self) -> StoreFuture<AccessList>;
 
     /// Replaces or deletes entries in the access list. Always syncs to disk before returning.
-    fn save_tokens(&self, changes: Vec<(AccessId, Option<ListedToken>)>) -> StoreFuture<()>;
+    fn save_tokens(&self, changes: Vec<(AccessTokenId, Option<ListedToken>)>) -> StoreFuture<()>;
 
     /// Returns the clock reservation, an upper bound on all timestamps that this node has issued.
     fn clock_reservation(&self) -> StoreFuture<Hlc>;

@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use a3_types::{Hlc, Key, Record, ReplicaRequest, ScanPage, ScanRequest, SlotSet, Token, Vitals};
+use a3_types::{
+    Hlc, Key, Record, ReplicaRequest, ScanPage, ScanRequest, SlotSet, StorageHealth, Token,
+};
 use futures_util::future::BoxFuture;
 use smallvec::SmallVec;
 
@@ -56,7 +58,7 @@ pub trait RecordStore: Send + Sync {
     fn totals(&self) -> StoreTotals;
 
     /// Returns the store's health indicators without waiting for the disk.
-    fn vitals(&self) -> Vitals;
+    fn vitals(&self) -> StorageHealth;
 
     /// Returns one page of keys in sorted order. Each key comes with its newest local copy, which
     /// may be a hint. The page is read from a single snapshot that includes all acknowledged

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use a3_protocol::listing::scan_rows;
 use a3_protocol::repair::purge::{self, RegisterRetention};
-use a3_protocol::replica::{self, HintRule, WriteRule};
+use a3_protocol::replica::{self, HintDecision, WriteRule};
 use a3_types::{
     DropRequest, DropResult, Floor, HashSum, Hlc, IdempotencyRecord, Key, Leaf, NodeNum, Record,
     RecordInfo, Register, ResultId, ScanPage, ScanRequest, SealResult, Slot, SlotFloor, SlotSet,
@@ -111,16 +111,16 @@ impl MapRows {
             hint_bytes(&hint),
             space_left,
         ) {
-            HintRule::Keep { counted } => {
+            HintDecision::Keep { counted } => {
                 self.hints.insert(hint_id, Hint { counted, ..hint });
             }
-            HintRule::Promote => {
+            HintDecision::Promote => {
                 if let Some(existing) = self.hints.get_mut(&hint_id) {
                     existing.counted = true;
                 }
             }
-            HintRule::AlreadyStored => {}
-            HintRule::Full => return ReplicaReply::Refused(Refusal::HintsFull),
+            HintDecision::AlreadyStored => {}
+            HintDecision::Full => return ReplicaReply::Refused(Refusal::HintsFull),
         }
         ReplicaReply::Hinted
     }

@@ -22,7 +22,8 @@ pub use store::ModelStore;
 pub use crate::StoreFuture;
 use a3_protocol::access::AccessList;
 use a3_types::{
-    Floor, Hlc, Identity, Key, KeyChange, Record, Slot, Token, TokenSeed, Topology, Vitals, Vote,
+    Floor, Hlc, Identity, Key, KeyChange, Record, Slot, StorageHealth, Token, TokenSeed, Topology,
+    Vote,
 };
 
 use crate::{ChangeLog, ReplicaReply, ReplicaRequest, SlotEntry, Submissions};
@@ -107,8 +108,8 @@ pub trait DiskAccess: Send + Sync + 'static {
         async { Ok(read) }.boxed()
     }
 
-    fn vitals(&self) -> Vitals {
-        Vitals::default()
+    fn vitals(&self) -> StorageHealth {
+        StorageHealth::default()
     }
 
     fn set_time(&self, _: Hlc) {}

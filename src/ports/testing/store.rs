@@ -6,9 +6,9 @@ use std::sync::Arc;
 use a3_protocol::access::{AccessList, ListedToken};
 use a3_protocol::repair::purge::RegisterRetention;
 use a3_types::{
-    AccessId, DropRequest, DropResult, Floor, HashSum, Hlc, Identity, Key, KeyChange, Leaf,
+    AccessTokenId, DropRequest, DropResult, Floor, HashSum, Hlc, Identity, Key, KeyChange, Leaf,
     NodeNum, Record, ResultId, ScanPage, ScanRequest, SealResult, Slot, SlotFloor, SlotSet,
-    SlotSurvey, StoredResult, Token, TokenSeed, Topology, Version, Vitals, Vote,
+    SlotSurvey, StorageHealth, StoredResult, Token, TokenSeed, Topology, Version, Vote,
 };
 use futures_util::FutureExt;
 
@@ -62,7 +62,7 @@ impl<A: DiskAccess> RecordStore for ModelStore<A> {
         self.disk().lock().rows.totals()
     }
 
-    fn vitals(&self) -> Vitals {
+    fn vitals(&self) -> StorageHealth {
         self.0.vitals()
     }
 
@@ -301,7 +301,7 @@ impl<A: DiskAccess> NodeStateStore for ModelStore<A> {
         self.read(|disk| (*disk.access).clone())
     }
 
-    fn save_tokens(&self, changes: Vec<(AccessId, Option<ListedToken>)>) -> StoreFuture<()> {
+    fn save_tokens(&self, changes: Vec<(AccessTokenId, Option<ListedToken>)>) -> StoreFuture<()> {
         self.change(|disk| {
             let list = Arc::make_mut(&mut disk.access);
             for (id, token) in changes {

@@ -15,8 +15,8 @@ mod tests;
 
 use std::collections::BTreeMap;
 
-use a3_types::limits::{ACCESS_LIST_MAX, ACCESS_TOKENS_MAX};
-use a3_types::{AccessId, AccessToken, ClusterId, Grants};
+use a3_types::limits::{ACCESS_LIST_ENTRIES_MAX, ACCESS_TOKENS_MAX};
+use a3_types::{AccessToken, AccessTokenId, ClusterId, Grants};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -70,7 +70,7 @@ impl ListedToken {
 /// All or part of a list, in the form in which nodes send and store it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct AccessEntries(pub BTreeMap<AccessId, ListedToken>);
+pub struct AccessEntries(pub BTreeMap<AccessTokenId, ListedToken>);
 
 impl AccessEntries {
     pub fn single(token: AccessToken, revoked: bool) -> Self {
@@ -115,12 +115,15 @@ impl AccessList {
         &self.entries
     }
 
-    pub fn get(&self, id: &AccessId) -> Option<&ListedToken> {
+    pub fn get(&self, id: &AccessTokenId) -> Option<&ListedToken> {
         self.entries.0.get(id)
     }
 
     /// Returns the entries with these IDs, skipping unknown ones.
-    pub fn entries_for<'a>(&self, ids: impl IntoIterator<Item = &'a AccessId>) -> AccessEntries {
+    pub fn entries_for<'a>(
+        &self,
+        ids: impl IntoIterator<Item = &'a AccessTokenId>,
+    ) -> AccessEntries {
         let found = ids.into_iter().filter_map(|id| Some((id.clone(), self.get(id)?.clone())));
         AccessEntries(found.collect())
     }
@@ -182,17 +185,18 @@ impl AccessList {
         }
 
         let has_ttl = token.expires.is_some();
-        if entries.values().filter(|entry| entry.has_expiry() == has_ttl).count() < ACCESS_LIST_MAX
+        if entries.values().filter(|entry| entry.has_expiry() == has_ttl).count()
+            < ACCESS_LIST_ENTRIES_MAX
         {
             Ok(())
         } else if has_ttl {
             Err(format!(
-                "the limit of {ACCESS_LIST_MAX} tokens with a ttl has been reached; a token \
+                "the limit of {ACCESS_LIST_ENTRIES_MAX} tokens with a ttl has been reached; a token \
                  stops counting one day after it expires"
             ))
         } else {
             Err(format!(
-                "the limit of {ACCESS_LIST_MAX} tokens without a ttl (including revoked ones) \
+                "the limit of {ACCESS_LIST_ENTRIES_MAX} tokens without a ttl (including revoked ones) \
                  has been reached; create this token with a ttl"
             ))
         }
@@ -201,7 +205,7 @@ impl AccessList {
     /// Replaces each token in `entries` with this list's copy of that token, if there is one.
     /// Entries from a backup are not signed, and a forged expiry time could otherwise make a
     /// revocation expire early.
-    pub fn with_known_tokens(&self, mut entries: AccessEntries) -> AccessEntries {
+    pub fn substitute_known_tokens(&self, mut entries: AccessEntries) -> AccessEntries {
         for (id, listed) in &mut entries.0 {
             if let Some(known) = self.get(id) {
                 listed.token.clone_from(&known.token);
@@ -228,12 +232,12 @@ impl AccessList {
     }
 
     /// Merges entries into the list, and returns the IDs of those that changed.
-    pub fn merge(&mut self, entries: AccessEntries) -> Vec<AccessId> {
+    pub fn merge(&mut self, entries: AccessEntries) -> Vec<AccessTokenId> {
         let mut changed = Vec::new();
         for (mut id, listed) in entries.0 {
             // Release 0.2.0 stored unknown IDs exactly as typed, possibly in uppercase.
             if listed.token.is_none()
-                && let Some(normalized) = AccessId::parse(&id.0)
+                && let Some(normalized) = AccessTokenId::parse(&id.0)
             {
                 id = normalized;
             }
@@ -249,12 +253,12 @@ impl AccessList {
 
     /// Drops long-expired tokens, and returns their IDs. Their revocations are no longer needed,
     /// because every node rejects these tokens anyway.
-    pub fn drop_expired(&mut self, now_ms: u64) -> Vec<AccessId> {
+    pub fn drop_expired(&mut self, now_ms: u64) -> Vec<AccessTokenId> {
         self.expiry_cutoff_ms = now_ms.saturating_sub(EXPIRED_RETENTION_MS);
 
         let expired =
             self.entries.0.iter().filter(|(_, entry)| entry.is_expired(self.expiry_cutoff_ms));
-        let expired: Vec<AccessId> = expired.map(|(id, _)| id.clone()).collect();
+        let expired: Vec<AccessTokenId> = expired.map(|(id, _)| id.clone()).collect();
         for id in &expired {
             self.set(id.clone(), None);
         }
@@ -262,7 +266,7 @@ impl AccessList {
     }
 
     /// Replaces or removes one entry.
-    pub fn set(&mut self, id: AccessId, listed: Option<ListedToken>) {
+    pub fn set(&mut self, id: AccessTokenId, listed: Option<ListedToken>) {
         if let Some(old) = self.entries.0.remove(&id) {
             self.digest ^= hash_entry(&id, &old);
         }
@@ -273,7 +277,7 @@ impl AccessList {
     }
 }
 
-fn hash_entry(id: &AccessId, listed: &ListedToken) -> u64 {
+fn hash_entry(id: &AccessTokenId, listed: &ListedToken) -> u64 {
     // Serialization cannot fail; see `AccessEntries::encode`.
     xxh3_64(&serde_json::to_vec(&(id, listed)).unwrap_or_default())
 }

@@ -11,17 +11,17 @@ use a3_types::{InstanceId, Topology, majority};
 /// Maps each instance that has replied, including the requester, to whether its token list is
 /// complete. The list of a newly replaced member is incomplete until that member has fetched all
 /// revocations.
-pub type Replies = BTreeMap<InstanceId, bool>;
+pub type ListCompletenessByInstance = BTreeMap<InstanceId, bool>;
 
 /// Whether these instances are a majority of the members.
-pub fn is_majority(topology: &Topology, replies: &Replies) -> bool {
+pub fn is_majority(topology: &Topology, replies: &ListCompletenessByInstance) -> bool {
     let tallies = count_members(topology, |instance| replies.contains_key(instance));
     tallies.into_iter().all(|(counted, members)| counted >= majority(members))
 }
 
 /// Whether enough members have replied that their token lists, taken together, must contain every
 /// successful revocation.
-pub fn has_every_revocation(topology: &Topology, replies: &Replies) -> bool {
+pub fn has_every_revocation(topology: &Topology, replies: &ListCompletenessByInstance) -> bool {
     let tallies = count_members(topology, |instance| replies.get(instance) == Some(&true));
     // If every member has replied, no other list is left to wait for.
     topology.members.iter().all(|member| replies.contains_key(&member.instance))
@@ -31,11 +31,15 @@ pub fn has_every_revocation(topology: &Topology, replies: &Replies) -> bool {
 /// Returns how many members satisfy `counts`, paired with the total number of members. The first
 /// pair includes any member that is joining or leaving, and the second excludes it.
 fn count_members(topology: &Topology, counts: impl Fn(&InstanceId) -> bool) -> [(usize, usize); 2] {
-    [None, topology.transient_member()].map(|excluded| {
+    [None, topology.joining_or_leaving_member()].map(|excluded| {
         let members = || topology.members.iter().filter(|member| Some(member.node) != excluded);
         (members().filter(|member| counts(&member.instance)).count(), members().count())
     })
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use ListCompletenessByInstance as Replies;
 
 #[cfg(test)]
 mod tests {
@@ -47,7 +51,7 @@ mod tests {
     use crate::topology::testing::{initial_topology, newcomer};
 
     /// Builds replies from a bitmask of nodes.
-    fn replies(nodes: u32) -> Replies {
+    fn replies(nodes: u32) -> ListCompletenessByInstance {
         let numbers = (1..=8).filter(|n| nodes >> (n - 1) & 1 == 1);
         numbers.map(|n| (InstanceId(Uuid::from_u128(n)), true)).collect()
     }

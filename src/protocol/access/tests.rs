@@ -14,7 +14,7 @@ fn cluster() -> ClusterId {
 
 fn token(id: usize, expires: Option<u64>) -> AccessToken {
     AccessToken {
-        id: AccessId(format!("{id:012x}")),
+        id: AccessTokenId(format!("{id:012x}")),
         name: format!("t{id}"),
         created: NOW_S,
         expires,
@@ -106,8 +106,9 @@ fn revoked_and_expired_tokens_free_up_capacity() {
 #[test]
 fn list_full_of_permanent_revocations_accepts_tokens_with_a_ttl() {
     let mut list = AccessList::default();
-    let revoked = |n: usize| (AccessId(n.to_string()), ListedToken { token: None, revoked: true });
-    list.entries.0.extend((0..ACCESS_LIST_MAX).map(revoked));
+    let revoked =
+        |n: usize| (AccessTokenId(n.to_string()), ListedToken { token: None, revoked: true });
+    list.entries.0.extend((0..ACCESS_LIST_ENTRIES_MAX).map(revoked));
 
     assert!(list.check_capacity(&token(1, None), NOW_MS).unwrap_err().contains("with a ttl"));
     assert_eq!(list.check_capacity(&token(1, Some(NOW_S + 1)), NOW_MS), Ok(()));
@@ -123,7 +124,7 @@ fn uppercase_revocation_from_an_old_release_takes_effect() {
 
 #[test]
 fn incomplete_list_accepts_only_commands() {
-    let command = AccessToken::for_cli(AccessId("c".into()), NOW_S);
+    let command = AccessToken::for_cli(AccessTokenId("c".into()), NOW_S);
     let list = list_of([(token(1, None), true), (token(2, None), false)]);
     let verdict = |token| list.check_token(&token, None, NOW_MS);
 

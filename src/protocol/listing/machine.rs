@@ -28,7 +28,7 @@ use bytes::Bytes;
 use super::sources::{ScanFailure, ScanSources};
 use super::{Coverage, common_prefix, position_after, prefix_end};
 use crate::peers::health_view::ClusterHealthView;
-use crate::quorum::ReachabilityOf;
+use crate::quorum::ReachabilityFn;
 use crate::topology::ring::Ring;
 
 /// Once this many deleted keys have been skipped for one page, replicas may omit tombstones from
@@ -36,7 +36,7 @@ use crate::topology::ring::Ring;
 const OMIT_TOMBSTONES_THRESHOLD: usize = 1_000;
 /// The initial limit on how many tombstones a scan may omit per slot. Omitted tombstones still cost
 /// disk reads, so the limit starts small and grows with each scan.
-const INITIAL_OMISSION_LIMIT: u32 = 16;
+const INITIAL_OMITTED_TOMBSTONES_MAX: u32 = 16;
 /// The maximum number of quorum reads per page for checking whether a key was deleted.
 const TOMBSTONE_CHECKS_MAX: usize = 32;
 
@@ -85,8 +85,8 @@ pub struct ListedKey {
 
 impl ListedKey {
     /// Whether the value was too large to include. In a listing with values, this ends the page.
-    pub fn lacks_huge_value(&self) -> bool {
-        self.outline.as_ref().is_some_and(RecordInfo::lacks_huge_value)
+    pub fn is_huge_value_omitted(&self) -> bool {
+        self.outline.as_ref().is_some_and(RecordInfo::is_huge_value_omitted)
     }
 }
 
@@ -112,7 +112,7 @@ struct UnresolvedKey {
     /// True if a copy is damaged, and false if a source may have omitted the key's tombstone.
     is_damaged: bool,
     /// The sources whose scan skipped the remaining keys that share this key's common prefix.
-    skipping_sources: Vec<usize>,
+    sources_that_skipped_prefix: Vec<usize>,
 }
 
 /// The merged copies of one key from all sources.
@@ -121,7 +121,7 @@ struct KeyCopies {
     newest: Option<RecordInfo>,
     any_live: bool,
     any_damaged: bool,
-    skipping_sources: Vec<usize>,
+    sources_that_skipped_prefix: Vec<usize>,
 }
 
 /// Assembles one page of a listing.
@@ -175,7 +175,7 @@ impl ListingMachine {
         }
     }
 
-    pub fn start(&mut self, reachability: ReachabilityOf<'_>) -> Vec<ScanToSend> {
+    pub fn start(&mut self, reachability: ReachabilityFn<'_>) -> Vec<ScanToSend> {
         let Some(position) = self.position.clone() else { return Vec::new() };
         self.sources.assign_all_slots(&self.ring, &position, reachability);
         self.process_keys();
@@ -187,7 +187,7 @@ impl ListingMachine {
     pub fn restart(
         &mut self,
         ring: Arc<Ring>,
-        reachability: ReachabilityOf<'_>,
+        reachability: ReachabilityFn<'_>,
     ) -> Vec<ScanToSend> {
         if self.has_advanced() {
             self.coverage = self.coverage.min(self.sources.coverage());
@@ -204,7 +204,7 @@ impl ListingMachine {
         &mut self,
         number: usize,
         reply: Result<ScanPage, String>,
-        reachability: ReachabilityOf<'_>,
+        reachability: ReachabilityFn<'_>,
     ) -> Vec<ScanToSend> {
         let Some(position) = self.position.clone() else { return Vec::new() };
         let Some(source) = self.sources.get_mut(number).filter(|source| source.awaits_reply) else {
@@ -248,10 +248,10 @@ impl ListingMachine {
 
     /// Handles a source that has timed out by asking other nodes instead. If there are none, the
     /// listing keeps waiting for that source.
-    pub fn on_silence(
+    pub fn on_source_timeout(
         &mut self,
         number: usize,
-        reachability: ReachabilityOf<'_>,
+        reachability: ReachabilityFn<'_>,
     ) -> Vec<ScanToSend> {
         let Some(position) = self.position.clone() else { return Vec::new() };
         let Some(source) = self.sources.get(number).filter(|source| source.awaits_reply) else {
@@ -296,7 +296,7 @@ impl ListingMachine {
                     record.value = None;
                 }
                 self.coverage = self.coverage.min(coverage);
-                self.list_if_live(unsure_key.key, newest, &unsure_key.skipping_sources);
+                self.list_if_live(unsure_key.key, newest, &unsure_key.sources_that_skipped_prefix);
             }
             Err(()) => self.add_to_page(unsure_key.key, None),
         }
@@ -372,7 +372,8 @@ impl ListingMachine {
         self.listed_count() >= self.request.limit
             || self.keys_examined >= LISTING_ROWS_MAX
             || self.bytes >= LISTING_BYTES_MAX
-            || (self.request.values && self.items.last().is_some_and(ListedKey::lacks_huge_value))
+            || (self.request.values
+                && self.items.last().is_some_and(ListedKey::is_huge_value_omitted))
     }
 
     /// Processes keys in order until the page is full or more input is needed.
@@ -411,15 +412,23 @@ impl ListingMachine {
     fn process_key(&mut self, key: Key) {
         let may_be_deleted =
             self.sources.active_sources().any(|source| source.may_have_omitted(&key, &self.ring));
-        let KeyCopies { newest, any_live, any_damaged, skipping_sources } = self.pop_copies(&key);
+        let KeyCopies {
+            newest,
+            any_live,
+            any_damaged,
+            sources_that_skipped_prefix: skipping_sources,
+        } = self.pop_copies(&key);
         let is_live = newest.as_ref().is_some_and(|newest| newest.is_live(self.now));
 
         self.keys_examined += 1;
         self.has_seen_stale_copy |= any_live && !is_live;
 
         if any_damaged || (is_live && may_be_deleted) {
-            self.unresolved_key =
-                Some(UnresolvedKey { key, is_damaged: any_damaged, skipping_sources });
+            self.unresolved_key = Some(UnresolvedKey {
+                key,
+                is_damaged: any_damaged,
+                sources_that_skipped_prefix: skipping_sources,
+            });
         } else {
             self.list_if_live(key, newest, &skipping_sources);
         }
@@ -428,13 +437,13 @@ impl ListingMachine {
     /// Removes the key from the front of every source's buffer, and merges its copies.
     fn pop_copies(&mut self, key: &Key) -> KeyCopies {
         let mut copies = KeyCopies::default();
-        for (number, source) in self.sources.active_mut() {
+        for (number, source) in self.sources.active_sources_mut() {
             if source.entries.front().is_none_or(|entry| entry.key != *key) {
                 continue;
             }
             let Some(entry) = source.entries.pop_front() else { continue };
             if entry.skips {
-                copies.skipping_sources.push(number);
+                copies.sources_that_skipped_prefix.push(number);
             }
 
             let Some(copy) = entry.copy else {
@@ -489,7 +498,7 @@ impl ListingMachine {
     fn advance(&mut self, position: Option<Bytes>) {
         let end = prefix_end(&self.request.prefix);
         self.position = position.filter(|position| end.as_ref().is_none_or(|end| position < end));
-        for (_, source) in self.sources.active_mut() {
+        for (_, source) in self.sources.active_sources_mut() {
             source.advance(self.position.as_ref());
         }
     }
@@ -506,12 +515,12 @@ impl ListingMachine {
 
         let request = &self.request;
         let mut scans = Vec::new();
-        for (number, source) in self.sources.active_mut() {
+        for (number, source) in self.sources.active_sources_mut() {
             if source.awaits_reply || !source.entries.is_empty() {
                 continue;
             }
             source.omitted_tombstones_max = if omits_tombstones {
-                source.omitted_tombstones_max.saturating_mul(8).max(INITIAL_OMISSION_LIMIT)
+                source.omitted_tombstones_max.saturating_mul(8).max(INITIAL_OMITTED_TOMBSTONES_MAX)
             } else {
                 0
             };

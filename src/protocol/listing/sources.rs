@@ -16,7 +16,7 @@ use smallvec::SmallVec;
 
 use super::{Coverage, position_after};
 use crate::peers::health_view::ClusterHealthView;
-use crate::quorum::{Reachability, ReachabilityOf};
+use crate::quorum::{Reachability, ReachabilityFn};
 use crate::topology::ring::{Placement, Ring};
 
 type Nodes = SmallVec<[NodeNum; 4]>;
@@ -147,7 +147,7 @@ struct SlotQuorum {
 pub(super) struct ScanSources {
     health_view: Arc<ClusterHealthView>,
     sources: Vec<ScanSource>,
-    slots: Vec<SlotQuorum>,
+    slot_quorums: Vec<SlotQuorum>,
     missing_slots: SlotSet,
     coverage: Coverage,
     failed_nodes: BTreeMap<NodeNum, String>,
@@ -158,7 +158,7 @@ impl ScanSources {
         Self {
             health_view,
             sources: Vec::new(),
-            slots: vec![SlotQuorum::default(); Slot::COUNT],
+            slot_quorums: vec![SlotQuorum::default(); Slot::COUNT],
             missing_slots: SlotSet::NONE,
             coverage: Coverage::Strict,
             failed_nodes: BTreeMap::new(),
@@ -182,7 +182,7 @@ impl ScanSources {
         self.sources.iter().filter(|source| !source.slots.is_empty())
     }
 
-    pub(super) fn active_mut(&mut self) -> impl Iterator<Item = (usize, &mut ScanSource)> {
+    pub(super) fn active_sources_mut(&mut self) -> impl Iterator<Item = (usize, &mut ScanSource)> {
         self.sources.iter_mut().enumerate().filter(|(_, source)| !source.slots.is_empty())
     }
 
@@ -203,7 +203,7 @@ impl ScanSources {
         &mut self,
         ring: &Ring,
         position: &Bytes,
-        reachability: ReachabilityOf<'_>,
+        reachability: ReachabilityFn<'_>,
     ) {
         let unavailable = self.assign_sources(Slot::all().collect(), ring, position, reachability);
         self.mark_missing(unavailable, ring);
@@ -217,13 +217,13 @@ impl ScanSources {
         failure: ScanFailure<'_>,
         ring: &Ring,
         position: &Bytes,
-        reachability: ReachabilityOf<'_>,
+        reachability: ReachabilityFn<'_>,
     ) {
         let Some(source) = self.sources.get_mut(number) else { return };
         let node = source.node;
         let slots: SlotSet = slots.iter().filter(|slot| source.slots.contains(*slot)).collect();
         for slot in slots.iter() {
-            let quorum = &mut self.slots[slot.index()];
+            let quorum = &mut self.slot_quorums[slot.index()];
             quorum.nodes.retain(|n| *n != node);
             quorum.failed_nodes.push(node);
         }
@@ -233,14 +233,14 @@ impl ScanSources {
         let mut unavailable = self.assign_sources(slots, ring, position, reachability);
         if failure == ScanFailure::Timeout {
             for slot in std::mem::take(&mut unavailable).iter() {
-                let quorum = &mut self.slots[slot.index()];
+                let quorum = &mut self.slot_quorums[slot.index()];
                 quorum.failed_nodes.retain(|n| *n != node);
                 quorum.nodes.push(node);
             }
         }
 
         let unassigned_slots: SlotSet =
-            slots.iter().filter(|s| !self.slots[s.index()].nodes.contains(&node)).collect();
+            slots.iter().filter(|s| !self.slot_quorums[s.index()].nodes.contains(&node)).collect();
         if !unassigned_slots.is_empty() {
             let reason = match failure {
                 ScanFailure::Error(reason) => reason,
@@ -274,7 +274,7 @@ impl ScanSources {
         slots: SlotSet,
         ring: &Ring,
         position: &Bytes,
-        reachability: ReachabilityOf<'_>,
+        reachability: ReachabilityFn<'_>,
     ) -> SlotSet {
         let members = ring.topology().members.iter().map(|member| member.node);
         let states: BTreeMap<NodeNum, Reachability> =
@@ -288,7 +288,7 @@ impl ScanSources {
             let placement = ring.placement(slot);
             let Some(new_nodes) = choose_nodes(
                 placement,
-                &self.slots[slot.index()],
+                &self.slot_quorums[slot.index()],
                 &self.health_view,
                 &states,
                 &nodes_in_use,
@@ -303,11 +303,11 @@ impl ScanSources {
             };
 
             for node in new_nodes {
-                self.slots[slot.index()].nodes.push(node);
+                self.slot_quorums[slot.index()].nodes.push(node);
                 new_sources.entry(node).or_default().insert(slot);
                 nodes_in_use.insert(node);
             }
-            let is_counted = |node| self.slots[slot.index()].nodes.contains(&node);
+            let is_counted = |node| self.slot_quorums[slot.index()].nodes.contains(&node);
             self.coverage = self.coverage.min(Coverage::from_replies(placement, is_counted));
         }
 

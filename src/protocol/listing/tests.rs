@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use a3_types::{
     Hlc, NodeNum, PendingChange, RecordInfo, ScanPage, ScanRequest, Slot, SlotSet, TopologyChange,
-    Version, Writer,
+    Version, WriterId,
 };
 use proptest::prelude::*;
 
@@ -37,7 +37,7 @@ fn moving(members: u16, rf: u8) -> Arc<Ring> {
 
 pub(super) fn outline(hlc: u64, live: bool) -> RecordInfo {
     RecordInfo {
-        version: Version::plain(Hlc(hlc), Writer(1)),
+        version: Version::plain(Hlc(hlc), WriterId(1)),
         written: Hlc(hlc),
         tombstone: !live,
         checksum: hlc,
@@ -188,7 +188,7 @@ impl World {
                     self.scans += 1;
                     if pick % 16 == 15 {
                         // The source times out first. Its reply may still arrive later.
-                        let more = machine.on_silence(to_send.number, &reachability);
+                        let more = machine.on_source_timeout(to_send.number, &reachability);
                         in_flight.push(to_send);
                         more
                     } else {

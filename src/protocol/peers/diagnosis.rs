@@ -10,7 +10,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use a3_types::{Degradation, HealthReport, NodeNum, PeerDistance, Vitals};
+use a3_types::{Degradation, HealthReport, NodeNum, PeerRoundTrip, StorageHealth};
 
 /// A commit that takes this long is considered stuck. Even a busy disk needs at most a second.
 const STUCK_COMMIT_THRESHOLD: Duration = Duration::from_secs(2);
@@ -30,7 +30,7 @@ pub struct PeerLatency {
 /// A snapshot of everything that a node measures about itself and its peers.
 #[derive(Clone, Debug, Default)]
 pub struct Measurements {
-    pub vitals: Vitals,
+    pub vitals: StorageHealth,
     /// The peers that reply to probes, sorted by node number.
     pub peers: Vec<PeerLatency>,
     /// Whether gossip from the other members has stopped arriving.
@@ -39,15 +39,15 @@ pub struct Measurements {
 
 impl Measurements {
     /// Whether this node currently shows the symptom of a degradation.
-    fn show_symptom_of(&self, degradation: Degradation) -> bool {
+    fn has_symptom_of(&self, degradation: Degradation) -> bool {
         match degradation {
             Degradation::DiskFrozen => self.vitals.commit_delay >= STUCK_COMMIT_THRESHOLD,
             Degradation::DiskFull => self.vitals.is_full,
-            Degradation::Unreached => self.gets_no_calls && !self.peers.is_empty(),
+            Degradation::UnreachableFromPeers => self.gets_no_calls && !self.peers.is_empty(),
             // Only its peers can tell that a node is slow.
             Degradation::Slow => false,
             Degradation::HintsFull => self.vitals.has_full_hints,
-            Degradation::FewDescriptors => self.vitals.has_few_descriptors,
+            Degradation::LowOnFileDescriptors => self.vitals.has_few_descriptors,
         }
     }
 }
@@ -73,7 +73,7 @@ impl Diagnosis {
 
         let mut report = HealthReport::default();
         for degradation in Degradation::ALL {
-            if measures.show_symptom_of(degradation) && has_persisted(None, degradation) {
+            if measures.has_symptom_of(degradation) && has_persisted(None, degradation) {
                 report.sicknesses.push(degradation);
             }
         }
@@ -81,7 +81,7 @@ impl Diagnosis {
         for peer in measures.peers.iter().filter(|peer| peer.ms >= REPORTED_ROUND_TRIP_MS_MIN) {
             let is_slow =
                 is_slow(peer, &measures.peers) && has_persisted(Some(peer.node), Degradation::Slow);
-            report.distances.push(PeerDistance { node: peer.node, ms: peer.ms, is_slow });
+            report.distances.push(PeerRoundTrip { node: peer.node, ms: peer.ms, is_slow });
         }
         report
     }
@@ -93,8 +93,8 @@ fn reporting_delay(degradation: Degradation) -> Duration {
         Degradation::Slow => Duration::from_secs(2),
         // A peer that has just come back answers probes before it starts to gossip, so give its
         // gossip time to arrive.
-        Degradation::Unreached => Duration::from_secs(3),
-        Degradation::DiskFull | Degradation::HintsFull | Degradation::FewDescriptors => {
+        Degradation::UnreachableFromPeers => Duration::from_secs(3),
+        Degradation::DiskFull | Degradation::HintsFull | Degradation::LowOnFileDescriptors => {
             Duration::ZERO
         }
     }
@@ -153,7 +153,7 @@ mod tests {
             (&[(300, 300, false)], false, "there is nothing to compare it with"),
         ] {
             assert_eq!(
-                steady_report(&peers(measured)).distance(NodeNum(2)).is_slow,
+                steady_report(&peers(measured)).round_trip_to(NodeNum(2)).is_slow,
                 is_slow,
                 "{reason}"
             );
@@ -165,7 +165,10 @@ mod tests {
         let mut diagnosis = Diagnosis::default();
         let mut is_slow = |ms, at_ms| {
             let measures = peers(&[(ms, 1, false), (1, 1, false)]);
-            diagnosis.report(&measures, Duration::from_millis(at_ms)).distance(NodeNum(2)).is_slow
+            diagnosis
+                .report(&measures, Duration::from_millis(at_ms))
+                .round_trip_to(NodeNum(2))
+                .is_slow
         };
 
         let samples = [(300, 0), (1, 1_500), (300, 2_000), (300, 3_900), (300, 4_000), (1, 4_100)];
@@ -179,13 +182,17 @@ mod tests {
     fn node_without_calls_is_unreached_only_if_others_reply_to_it() {
         let without_calls =
             |measures| steady_report(&Measurements { gets_no_calls: true, ..measures });
-        assert_eq!(without_calls(peers(&[(1, 1, false)])).sicknesses, [Degradation::Unreached]);
+        assert_eq!(
+            without_calls(peers(&[(1, 1, false)])).sicknesses,
+            [Degradation::UnreachableFromPeers]
+        );
         assert_eq!(without_calls(peers(&[])), HealthReport::default());
     }
 
     #[test]
     fn disk_is_frozen_if_a_commit_stays_stuck() {
-        let vitals = Vitals { commit_delay: STUCK_COMMIT_THRESHOLD, ..Vitals::default() };
+        let vitals =
+            StorageHealth { commit_delay: STUCK_COMMIT_THRESHOLD, ..StorageHealth::default() };
         let measures = Measurements { vitals, ..Measurements::default() };
         assert!(Diagnosis::default().report(&measures, Duration::ZERO).sicknesses.is_empty());
         assert_eq!(steady_report(&measures).sicknesses, [Degradation::DiskFrozen]);

@@ -43,7 +43,7 @@ const TIMEOUT_MAX_US: u64 = 1_000_000;
 /// The timeout is this multiple of the peer's p99 latency.
 const TIMEOUT_P99_FACTOR: u64 = 4;
 /// A peer is considered unreachable after this many consecutive hangs.
-const CONSECUTIVE_HANGS_MAX: u32 = 3;
+const CONSECUTIVE_STALLS_MAX: u32 = 3;
 /// How many consecutive probes a peer must answer to overrule gossip that says it is down.
 const PROBES_TO_OVERRULE_GOSSIP: u32 = 4;
 
@@ -55,10 +55,10 @@ pub struct PeerHealth {
     replies_while_down: u32,
     is_slow: bool,
     round_trip: RoundTrip,
-    hang_count: u32,
+    consecutive_stalls: u32,
     /// Requests that time out before this time are part of the same stall, and do not increase
     /// `hang_count`.
-    same_hang_until_us: u64,
+    stall_window_end_us: u64,
     /// The estimated p99 latency, clamped so that the resulting timeout stays within its limits.
     p99_us: u64,
 }
@@ -70,8 +70,8 @@ impl Default for PeerHealth {
             replies_while_down: 0,
             is_slow: false,
             round_trip: RoundTrip::default(),
-            hang_count: 0,
-            same_hang_until_us: 0,
+            consecutive_stalls: 0,
+            stall_window_end_us: 0,
             p99_us: TIMEOUT_MIN_US / TIMEOUT_P99_FACTOR,
         }
     }
@@ -89,7 +89,7 @@ impl PeerHealth {
 
     /// Whether the peer replies, however slowly.
     pub fn is_reachable(&self) -> bool {
-        !self.is_down() && self.hang_count < CONSECUTIVE_HANGS_MAX
+        !self.is_down() && self.consecutive_stalls < CONSECUTIVE_STALLS_MAX
     }
 
     fn is_down(&self) -> bool {
@@ -102,7 +102,7 @@ impl PeerHealth {
 
     /// Whether the peer needs probes in quick succession, because its state may be changing.
     pub fn needs_more_probes(&self) -> bool {
-        self.hang_count > 0 || self.is_down() || self.round_trip.needs_more_probes()
+        self.consecutive_stalls > 0 || self.is_down() || self.round_trip.needs_more_probes()
     }
 
     /// Records a probe's round-trip time, or `None` if it went unanswered. Returns true if the peer
@@ -149,21 +149,21 @@ impl PeerHealth {
 
     /// Records a reply whose duration is unknown. Returns true if it made the peer reachable again.
     pub fn on_untimed_reply(&mut self) -> bool {
-        let was_hanging = self.hang_count >= CONSECUTIVE_HANGS_MAX;
-        self.hang_count = 0;
-        self.same_hang_until_us = 0;
+        let was_hanging = self.consecutive_stalls >= CONSECUTIVE_STALLS_MAX;
+        self.consecutive_stalls = 0;
+        self.stall_window_end_us = 0;
         was_hanging && !self.is_down()
     }
 
     /// Records a request that timed out. Returns true if it made the peer unreachable.
     pub fn on_timeout(&mut self, now_us: u64) -> bool {
         // Requests that time out together are evidence of a single stall.
-        if now_us < self.same_hang_until_us {
+        if now_us < self.stall_window_end_us {
             return false;
         }
-        self.hang_count += 1;
-        self.same_hang_until_us = now_us + self.timeout_us();
-        self.hang_count == CONSECUTIVE_HANGS_MAX
+        self.consecutive_stalls += 1;
+        self.stall_window_end_us = now_us + self.timeout_us();
+        self.consecutive_stalls == CONSECUTIVE_STALLS_MAX
     }
 
     /// Records whether gossip reports the peer as down. If the peer has just come back, this resets
@@ -176,8 +176,8 @@ impl PeerHealth {
         }
 
         if has_recovered {
-            self.hang_count = 0;
-            self.same_hang_until_us = 0;
+            self.consecutive_stalls = 0;
+            self.stall_window_end_us = 0;
         }
         has_recovered
     }

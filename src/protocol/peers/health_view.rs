@@ -10,7 +10,7 @@
 
 use std::collections::BTreeMap;
 
-use a3_types::{Degradation, HealthReport, NodeNum, PeerDistance, majority};
+use a3_types::{Degradation, HealthReport, NodeNum, PeerRoundTrip, majority};
 use smallvec::SmallVec;
 
 /// The health reports of this node and of all members that it can reach.
@@ -74,18 +74,18 @@ impl ClusterHealthView {
     }
 
     fn measured_round_trip_ms(&self, by: NodeNum, to: NodeNum) -> u32 {
-        self.reports.get(&by).map_or(0, |report| report.distance(to).ms)
+        self.reports.get(&by).map_or(0, |report| report.round_trip_to(to).ms)
     }
 
     /// Returns the longest round-trip time measured by any member that considers `node` slow.
     pub fn slow_round_trip_ms(&self, node: NodeNum) -> u32 {
-        let reported = self.reports.values().map(|report| report.distance(node));
+        let reported = self.reports.values().map(|report| report.round_trip_to(node));
         reported.filter(|distance| distance.is_slow).map(|d| d.ms).max().unwrap_or(0)
     }
 
     /// Whether a member is missing writes, so that reading from it often triggers a read repair.
     fn is_lagging(&self, node: NodeNum) -> bool {
-        [Degradation::DiskFrozen, Degradation::DiskFull, Degradation::Unreached]
+        [Degradation::DiskFrozen, Degradation::DiskFull, Degradation::UnreachableFromPeers]
             .into_iter()
             .any(|degradation| self.has_degradation(node, degradation))
     }
@@ -127,7 +127,7 @@ impl ClusterHealthView {
                 rest.iter().map(|n| cost(*n)).min().unwrap_or_default();
             let is_as_good = |node: &NodeNum| {
                 let (is_degraded, ms) = cost(*node);
-                is_degraded == is_best_degraded && !PeerDistance::is_clearly_longer(ms, best_ms)
+                is_degraded == is_best_degraded && !PeerRoundTrip::is_clearly_longer(ms, best_ms)
             };
             if let Some(first) = rest.iter().position(is_as_good) {
                 rest[..=first].rotate_right(1);
@@ -167,7 +167,7 @@ mod tests {
     ) -> ClusterHealthView {
         let report = |(row, by): ([u32; 3], u16)| {
             let is_slow = |ms| ms >= 300 && row.iter().sum::<u32>() < 600;
-            let distance = |(ms, to)| PeerDistance { node: NodeNum(to), ms, is_slow: is_slow(ms) };
+            let distance = |(ms, to)| PeerRoundTrip { node: NodeNum(to), ms, is_slow: is_slow(ms) };
             let distances = row.into_iter().zip(1..).map(distance).filter(|d| d.ms > 0).collect();
             let sicknesses =
                 degraded.iter().filter(|(node, _)| *node == by).map(|(_, s)| *s).collect();
@@ -224,7 +224,7 @@ mod tests {
     #[test]
     fn node_believes_a_majority_of_the_others_that_a_member_is_slow() {
         let degraded_with = |accusers: &[u16]| {
-            let slow = PeerDistance { node: NodeNum(5), ms: 300, is_slow: true };
+            let slow = PeerRoundTrip { node: NodeNum(5), ms: 300, is_slow: true };
             let report = |by| {
                 let distances = accusers.contains(&by).then_some(slow).into_iter().collect();
                 (NodeNum(by), HealthReport { distances, ..HealthReport::default() })

@@ -4,7 +4,7 @@
 //! rises when two of the last three probes are slower, and falls only when six in a row are faster.
 //! A single late reply therefore changes nothing, and a node that often stalls never looks fast.
 
-use a3_types::PeerDistance;
+use a3_types::PeerRoundTrip;
 
 const PROBES_TO_RAISE_ESTIMATE: usize = 3;
 const PROBES_TO_LOWER_ESTIMATE: usize = 6;
@@ -58,7 +58,7 @@ impl RoundTrip {
     pub fn needs_more_probes(&self) -> bool {
         let samples = &self.recent_probes[..self.probe_count];
         let shortest = samples.iter().copied().min().unwrap_or(0);
-        let varies = samples.iter().any(|ms| PeerDistance::is_clearly_longer(*ms, shortest));
+        let varies = samples.iter().any(|ms| PeerRoundTrip::is_clearly_longer(*ms, shortest));
         self.probe_count < PROBES_TO_RAISE_ESTIMATE || varies
     }
 }

@@ -10,7 +10,7 @@ use crate::topology::slot_sources::SlotSources;
 
 /// What a member is able to do. Each variant includes the ones before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Ability {
+pub enum ServiceLevel {
     Unavailable,
     ServesReads,
     ServesWrites,
@@ -18,7 +18,7 @@ pub enum Ability {
     StoresHints,
 }
 
-impl Ability {
+impl ServiceLevel {
     /// Returns what a reachable member can do, given its degradations.
     pub fn for_node(node: NodeNum, health_view: &ClusterHealthView) -> Self {
         let has = |degradation| health_view.has_degradation(node, degradation);
@@ -34,7 +34,7 @@ impl Ability {
     /// Returns what a member may do given its role in the topology. For example, a joining or
     /// leaving member may not store hints.
     pub fn allowed_by_topology(node: NodeNum, ring: &Ring) -> Self {
-        if ring.topology().transient_member() == Some(node) {
+        if ring.topology().joining_or_leaving_member() == Some(node) {
             Self::ServesWrites
         } else {
             Self::StoresHints
@@ -52,13 +52,13 @@ impl Ability {
 }
 
 /// Whether a plain write can reach a quorum, using hints if necessary.
-pub fn can_serve_writes(placement: &Placement, ability: impl Fn(NodeNum) -> Ability) -> bool {
-    let takes_hints = |node: &NodeNum| ability(*node) == Ability::StoresHints;
+pub fn can_serve_writes(placement: &Placement, ability: impl Fn(NodeNum) -> ServiceLevel) -> bool {
+    let takes_hints = |node: &NodeNum| ability(*node) == ServiceLevel::StoresHints;
     let fallbacks = |set: &WriteSet| placement.fallbacks_of(set).filter(takes_hints).count();
-    placement.can_read(|node| ability(node) >= Ability::ServesReads)
+    placement.can_read(|node| ability(node) >= ServiceLevel::ServesReads)
         && placement.meets_with(
             Level::Quorum,
-            |node| ability(node) >= Ability::ServesWrites,
+            |node| ability(node) >= ServiceLevel::ServesWrites,
             fallbacks,
         )
 }
@@ -66,9 +66,9 @@ pub fn can_serve_writes(placement: &Placement, ability: impl Fn(NodeNum) -> Abil
 /// Whether a conditional write can reach a majority of the home replicas.
 pub fn can_serve_conditional_writes(
     placement: &Placement,
-    ability: impl Fn(NodeNum) -> Ability,
+    ability: impl Fn(NodeNum) -> ServiceLevel,
 ) -> bool {
-    placement.meets(Level::Quorum, |node| ability(node) >= Ability::ServesWrites)
+    placement.meets(Level::Quorum, |node| ability(node) >= ServiceLevel::ServesWrites)
 }
 
 /// How many slots would become unavailable if a member stopped.
@@ -83,10 +83,14 @@ pub struct StopCost {
 }
 
 impl StopCost {
-    pub fn compute(ring: &Ring, stopping: NodeNum, ability: impl Fn(NodeNum) -> Ability) -> Self {
+    pub fn compute(
+        ring: &Ring,
+        stopping: NodeNum,
+        ability: impl Fn(NodeNum) -> ServiceLevel,
+    ) -> Self {
         let ability_after =
-            |node| if node == stopping { Ability::Unavailable } else { ability(node) };
-        let is_healthy = |node| node == stopping || ability(node) >= Ability::ServesWrites;
+            |node| if node == stopping { ServiceLevel::Unavailable } else { ability(node) };
+        let is_healthy = |node| node == stopping || ability(node) >= ServiceLevel::ServesWrites;
 
         let mut cost = Self::default();
         for placement in Slot::all().map(|slot| ring.placement(slot)) {
@@ -120,8 +124,13 @@ pub struct ChangeCost {
 }
 
 impl ChangeCost {
-    pub fn compute(before: &Ring, during: &Ring, ability: impl Fn(NodeNum) -> Ability) -> Self {
-        let ability_during = |node| ability(node).min(Ability::allowed_by_topology(node, during));
+    pub fn compute(
+        before: &Ring,
+        during: &Ring,
+        ability: impl Fn(NodeNum) -> ServiceLevel,
+    ) -> Self {
+        let ability_during =
+            |node| ability(node).min(ServiceLevel::allowed_by_topology(node, during));
         let loses_service = |slot: &Slot| {
             let old = before.placement(*slot);
             let new = during.placement(*slot);
@@ -139,11 +148,11 @@ impl ChangeCost {
 
 /// Returns the members that are down but needed by the pending change, either as future replicas of
 /// a moving slot or as sources for its transfer.
-fn blocking_members(ring: &Ring, ability: impl Fn(NodeNum) -> Ability) -> BTreeSet<NodeNum> {
+fn blocking_members(ring: &Ring, ability: impl Fn(NodeNum) -> ServiceLevel) -> BTreeSet<NodeNum> {
     let topology = ring.topology();
     let members = topology.members.iter().map(|member| member.node);
     let (down, up): (BTreeSet<_>, _) =
-        members.partition(|node| ability(*node) == Ability::Unavailable);
+        members.partition(|node| ability(*node) == ServiceLevel::Unavailable);
     let dead_leaver = topology.leaving_member().filter(|node| down.contains(node));
 
     let mut blockers = BTreeSet::new();
@@ -165,7 +174,10 @@ fn blocking_members(ring: &Ring, ability: impl Fn(NodeNum) -> Ability) -> BTreeS
 
 // Former names, kept for compatibility.
 #[doc(hidden)]
-pub use {can_serve_conditional_writes as takes_conditions, can_serve_writes as takes_writes};
+pub use {
+    ServiceLevel as Ability, can_serve_conditional_writes as takes_conditions,
+    can_serve_writes as takes_writes,
+};
 
 #[cfg(test)]
 mod tests {
@@ -174,9 +186,9 @@ mod tests {
     use super::*;
     use crate::topology::testing::initial_topology;
 
-    fn may_stop_n1(members: u16, copies: u8, n2: Ability) -> bool {
+    fn may_stop_n1(members: u16, copies: u8, n2: ServiceLevel) -> bool {
         let ring = Ring::new(Arc::new(initial_topology(members, copies)));
-        let ability = |node| if node == NodeNum(2) { n2 } else { Ability::StoresHints };
+        let ability = |node| if node == NodeNum(2) { n2 } else { ServiceLevel::StoresHints };
         StopCost::compute(&ring, NodeNum(1), ability).is_acceptable()
     }
 
@@ -194,13 +206,13 @@ mod tests {
             let during = Ring::new(Arc::new(begin(before.topology(), &request).unwrap()));
             let cost_if = |of_n3| {
                 ChangeCost::compute(&before, &during, |node| {
-                    if node == n3 { of_n3 } else { Ability::StoresHints }
+                    if node == n3 { of_n3 } else { ServiceLevel::StoresHints }
                 })
             };
 
-            let cost = cost_if(Ability::Unavailable);
+            let cost = cost_if(ServiceLevel::Unavailable);
             assert_eq!(
-                cost_if(Ability::ServesReads).stopped_slots > 0,
+                cost_if(ServiceLevel::ServesReads).stopped_slots > 0,
                 stops,
                 "a full disk, {request:?}"
             );
@@ -215,14 +227,14 @@ mod tests {
     #[test]
     fn node_may_stop_if_the_others_can_do_without_it() {
         for (members, copies, n2, may_stop) in [
-            (3, 3, Ability::StoresHints, true),
-            (3, 3, Ability::ServesReads, false),
-            (5, 3, Ability::Unavailable, false),
-            (5, 5, Ability::Unavailable, true),
-            (3, 2, Ability::StoresHints, true),
-            (3, 2, Ability::ServesWrites, false),
-            (2, 2, Ability::StoresHints, false),
-            (3, 1, Ability::StoresHints, false),
+            (3, 3, ServiceLevel::StoresHints, true),
+            (3, 3, ServiceLevel::ServesReads, false),
+            (5, 3, ServiceLevel::Unavailable, false),
+            (5, 5, ServiceLevel::Unavailable, true),
+            (3, 2, ServiceLevel::StoresHints, true),
+            (3, 2, ServiceLevel::ServesWrites, false),
+            (2, 2, ServiceLevel::StoresHints, false),
+            (3, 1, ServiceLevel::StoresHints, false),
         ] {
             assert_eq!(may_stop_n1(members, copies, n2), may_stop, "{members}, {copies}, {n2:?}");
         }

@@ -12,9 +12,9 @@ const READINGS_MAX: usize = 86_400;
 
 /// Readings of the hybrid clock in chronological order. The caller chooses the unit of time.
 #[derive(Clone, Debug, Default)]
-pub struct Timeline(VecDeque<(u64, Hlc)>);
+pub struct ClockHistory(VecDeque<(u64, Hlc)>);
 
-impl Timeline {
+impl ClockHistory {
     /// Records a reading. Any readings from `at` onward are discarded, in case time went backward.
     pub fn record(&mut self, at: u64, timestamp: Hlc) {
         while self.0.back().is_some_and(|(last, _)| *last >= at) {
@@ -33,18 +33,22 @@ impl Timeline {
     }
 }
 
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use ClockHistory as Timeline;
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn reading_counts_from_its_time_until_the_next_one() {
-        let mut timeline = Timeline::default();
+        let mut timeline = ClockHistory::default();
         for (at, timestamp) in [(10, 1), (10, 2), (20, 3), (30, 4)] {
             timeline.record(at, Hlc(timestamp));
         }
 
-        let readings = |of: &Timeline| [9, 10, 19, 20, 99].map(|at| of.reading_at(at).0);
+        let readings = |of: &ClockHistory| [9, 10, 19, 20, 99].map(|at| of.reading_at(at).0);
         assert_eq!(readings(&timeline), [0, 2, 2, 3, 4]);
 
         timeline.record(15, Hlc(5));
@@ -53,7 +57,7 @@ mod tests {
 
     #[test]
     fn oldest_reading_is_deleted_at_the_limit() {
-        let mut timeline = Timeline::default();
+        let mut timeline = ClockHistory::default();
         for at in 0..=READINGS_MAX as u64 {
             timeline.record(at, Hlc(at + 1));
         }

@@ -23,13 +23,13 @@ pub use write::{WriteMachine, WriteState, WriteToSend};
 pub use crate::peers::health::Reachability;
 use a3_types::NodeNum;
 
-pub type ReachabilityOf<'a> = &'a dyn Fn(NodeNum) -> Reachability;
+pub type ReachabilityFn<'a> = &'a dyn Fn(NodeNum) -> Reachability;
 
 // Former names, kept for compatibility.
 #[doc(hidden)]
 pub use {
-    ImportMachine as ImportFold, ImportOptions as ImportTerms, ReadMachine as ReadFold,
-    WriteMachine as WriteFold,
+    ImportMachine as ImportFold, ImportOptions as ImportTerms, ReachabilityFn as ReachabilityOf,
+    ReadMachine as ReadFold, WriteMachine as WriteFold,
 };
 
 #[cfg(test)]
@@ -40,7 +40,7 @@ pub(super) mod testing {
 
     use a3_types::{
         Content, Hlc, Key, NodeNum, Record, RecordSummary, ReplicaReply, ReplicaResult, Version,
-        Writer,
+        WriterId,
     };
     use smallvec::SmallVec;
 
@@ -75,7 +75,7 @@ pub(super) mod testing {
     }
 
     pub(super) fn version(hlc: u64, writer: u32) -> Version {
-        Version::plain(Hlc(hlc), Writer(writer))
+        Version::plain(Hlc(hlc), WriterId(writer))
     }
 
     pub(super) fn record(version: Version, value: Option<&'static str>) -> Record {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use a3_types::{Level, NodeNum, PeerError, Refusal, ReplicaResult, ReplyError};
 use smallvec::SmallVec;
 
-use super::{Reachability, ReachabilityOf};
+use super::{Reachability, ReachabilityFn};
 use crate::topology::ring::{Placement, WriteSet};
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -84,7 +84,7 @@ impl<T> Replies<T> {
 
     /// Starts a round that needs a majority of the home replicas. Returns the connected replicas to
     /// send the request to, or an empty list if they cannot form a majority.
-    pub fn start(&mut self, reachability: ReachabilityOf<'_>) -> SmallVec<[NodeNum; 4]> {
+    pub fn start(&mut self, reachability: ReachabilityFn<'_>) -> SmallVec<[NodeNum; 4]> {
         let mut recipients = self.send_to_home_replicas(reachability);
         if self.state() == QuorumState::Failed {
             self.cancel_pending();
@@ -97,7 +97,7 @@ impl<T> Replies<T> {
     /// pending or successful request.
     pub(super) fn send_to_home_replicas(
         &mut self,
-        reachability: ReachabilityOf<'_>,
+        reachability: ReachabilityFn<'_>,
     ) -> SmallVec<[NodeNum; 4]> {
         let mut recipients = SmallVec::new();
         for node in self.placement.home_replicas() {
@@ -140,7 +140,7 @@ impl<T> Replies<T> {
     }
 
     /// Marks the pending requests to these nodes as timed out.
-    pub(super) fn on_silence(&mut self, is_silent: impl Fn(NodeNum) -> bool) {
+    pub(super) fn mark_overdue(&mut self, is_silent: impl Fn(NodeNum) -> bool) {
         for (node, reply) in &mut self.by_node {
             if matches!(reply, Reply::Pending) && is_silent(*node) {
                 *reply = Reply::Overdue;

@@ -9,11 +9,11 @@
 //!
 //! ```
 //! # use a3_protocol::register::{accept, prepare};
-//! # use a3_types::{Ballot, Hlc, Writer};
+//! # use a3_types::{Ballot, Hlc, WriterId};
 //! let zero = Ballot::default();
 //! let floor = zero; // Nothing has been purged.
-//! let alice = Ballot { hlc: Hlc(1), writer: Writer(1) };
-//! let bob = Ballot { hlc: Hlc(2), writer: Writer(2) };
+//! let alice = Ballot { hlc: Hlc(1), writer: WriterId(1) };
+//! let bob = Ballot { hlc: Hlc(2), writer: WriterId(2) };
 //!
 //! // Alice gets a promise, but Bob overtakes her with a higher ballot.
 //! let mut promised = zero;
@@ -60,12 +60,12 @@ pub fn accept(promised: Ballot, refused: Ballot, ballot: Ballot) -> Result<(), B
 
 #[cfg(test)]
 mod tests {
-    use a3_types::{Hlc, Writer};
+    use a3_types::{Hlc, WriterId};
 
     use super::*;
 
     fn ballot(hlc: u64, writer: u32) -> Ballot {
-        Ballot { hlc: Hlc(hlc), writer: Writer(writer) }
+        Ballot { hlc: Hlc(hlc), writer: WriterId(writer) }
     }
 
     #[test]

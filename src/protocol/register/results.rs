@@ -16,9 +16,9 @@
 //! - When a limit is reached, new requests are rejected, so no result is forgotten early.
 //!
 //! Until the cluster has
-//! [`Features::TIMED_RESULT_RETENTION`](a3_types::Features::TIMED_RESULT_RETENTION), results have
-//! no expiry time, and older nodes cannot store the overflow. Failed conditions are then evicted
-//! first, because retrying one cannot apply a write twice.
+//! [`FeatureLevel::TIMED_RESULT_RETENTION`](a3_types::FeatureLevel::TIMED_RESULT_RETENTION),
+//! results have no expiry time, and older nodes cannot store the overflow. Failed conditions are
+//! then evicted first, because retrying one cannot apply a write twice.
 
 use a3_types::limits::{RECENT_RESULTS_MAX, REGISTER_RESULTS_MAX, STORED_RESULTS_MAX};
 use a3_types::{
@@ -39,7 +39,7 @@ pub fn look_up_results<E>(
     rows: u64,
     mut find: impl FnMut(u128) -> Result<Option<IdempotencyRecord>, E>,
 ) -> Result<FoundResults, E> {
-    let overflow = accepted.map_or(&[][..], |accepted| accepted.recent.overflow());
+    let overflow = accepted.map_or(&[][..], |accepted| accepted.recent.overflow_entries());
     let mut has_overflow = !overflow.is_empty();
     for result in overflow {
         has_overflow = has_overflow && find(result.request.key)? == Some(*result);
@@ -108,7 +108,10 @@ impl<'s, 'a> ResultHistoryBuilder<'s, 'a> {
     fn can_evict(&self, result: &IdempotencyRecord) -> bool {
         let has_stored = |promise: &Promise| {
             promise.results.has_overflow
-                && promise.accepted.as_ref().is_some_and(|a| a.recent.overflow().contains(result))
+                && promise
+                    .accepted
+                    .as_ref()
+                    .is_some_and(|a| a.recent.overflow_entries().contains(result))
         };
         result.until_ms <= self.now.ms() || self.promises().all(has_stored)
     }

@@ -14,7 +14,7 @@ pub(super) use crate::quorum::testing::{nodes, placement};
 use a3_types::{
     Accepted, Ballot, Condition, Content, EntityTags, Floor, Hlc, IdempotencyHistory,
     IdempotencyRecord, Key, NodeNum, OpId, PeerError, Promise, Proposal, Record, Register,
-    ReplicaReply, ReplicaRequest, ReplicaResult, Verdict, Version, Writer, majority,
+    ReplicaReply, ReplicaRequest, ReplicaResult, Verdict, Version, WriterId, majority,
 };
 
 use crate::replica::{WriteRule, decide_write};
@@ -216,9 +216,9 @@ impl Replicas {
 
         let acked: BTreeSet<NodeNum> = nodes(heard).iter().chain(holders).copied().collect();
         if acked.len() >= majority(self.cells.len()) {
-            machine.on_written(Ok(acked.into_iter().collect()))
+            machine.on_write_result(Ok(acked.into_iter().collect()))
         } else {
-            machine.on_written(Err(Vec::new()))
+            machine.on_write_result(Err(Vec::new()))
         }
     }
 }
@@ -270,10 +270,10 @@ fn describe_verdict(verdict: &Verdict) -> String {
         Verdict::FailedBefore { version } => {
             format!("failed before of {:?}", version.map(|v| v.rmw))
         }
-        Verdict::KeyReused => "key reused".into(),
+        Verdict::IdempotencyKeyReused => "key reused".into(),
         Verdict::Conflict => "conflict".into(),
         Verdict::Unfit { error, .. } => error.to_string(),
-        Verdict::Exhausted => "exhausted".into(),
+        Verdict::VersionsExhausted => "exhausted".into(),
         Verdict::Unavailable { .. } => "unavailable".into(),
         Verdict::Unknown { .. } => "unknown".into(),
     }
@@ -288,11 +288,11 @@ pub(super) fn record(version: Version, value: &'static str) -> Record {
 }
 
 pub(super) fn v(hlc: u64, rmw: u32) -> Version {
-    Version { hlc: Hlc(hlc), writer: Writer(1), rmw }
+    Version { hlc: Hlc(hlc), writer: WriterId(1), rmw }
 }
 
 pub(super) fn b(hlc: u64) -> Ballot {
-    Ballot { hlc: Hlc(hlc), writer: Writer(9) }
+    Ballot { hlc: Hlc(hlc), writer: WriterId(9) }
 }
 
 pub(super) fn op_id(op: u8) -> OpId {

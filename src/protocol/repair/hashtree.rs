@@ -261,7 +261,7 @@ pub use {
 mod tests {
     use std::collections::BTreeMap;
 
-    use a3_types::{Version, Writer};
+    use a3_types::{Version, WriterId};
     use proptest::prelude::*;
 
     use super::*;
@@ -273,7 +273,7 @@ mod tests {
     impl Side {
         fn entries(&self) -> Vec<(LeafEntry, Key)> {
             let entry = |(token, version): (&u64, &u64)| {
-                let version = Version::plain(Hlc::from_ms(*version), Writer(1));
+                let version = Version::plain(Hlc::from_ms(*version), WriterId(1));
                 let entry = LeafEntry { token: Token(*token), version, checksum: 0 };
                 (entry, Key::new(token.to_string()).unwrap())
             };

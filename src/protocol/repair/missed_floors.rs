@@ -19,7 +19,7 @@
 use std::collections::BTreeMap;
 
 use a3_types::{
-    DiskReport, Epoch, Features, Hlc, InstanceId, NodeNum, Slot, SlotFloor, SlotSet, Topology,
+    DiskReport, Epoch, FeatureLevel, Hlc, InstanceId, NodeNum, Slot, SlotFloor, SlotSet, Topology,
 };
 
 use super::rollback::TRACKED_INSTANCES_MAX;
@@ -27,7 +27,7 @@ use super::rollback::TRACKED_INSTANCES_MAX;
 /// Whether a replica has missed the purge that raised the slot's floor to `floor`. `own` is that
 /// replica's purge state.
 pub fn has_missed_purge(topology: &Topology, own: &SlotFloor, floor: Hlc) -> bool {
-    topology.features >= Features::DISK_REPORTS && own.sealed.max(own.floor.written) < floor
+    topology.features >= FeatureLevel::DISK_REPORTS && own.sealed.max(own.floor.written) < floor
 }
 
 /// Whether the node has owned the slot since before any pending change.
@@ -146,7 +146,7 @@ mod tests {
             .map(|own| has_missed_purge(&topology, &own, FLOOR));
         assert_eq!(found, [true, false, false]);
 
-        let mixed = Topology { features: Features::default(), ..topology };
+        let mixed = Topology { features: FeatureLevel::default(), ..topology };
         assert!(!has_missed_purge(&mixed, &sealed(49), FLOOR));
     }
 

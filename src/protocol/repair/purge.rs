@@ -237,13 +237,13 @@ pub use {
 mod tests {
     use a3_types::{
         Accepted, Content, IdempotencyId, IdempotencyRecord, IdempotentResult, Key, OpId, Record,
-        Writer,
+        WriterId,
     };
 
     use super::*;
 
     fn version(hlc: u64) -> Version {
-        Version::plain(Hlc(hlc), Writer(1))
+        Version::plain(Hlc(hlc), WriterId(1))
     }
 
     fn floor(g: u64, v: u64) -> Floor {
@@ -268,7 +268,7 @@ mod tests {
         );
 
         let with = |hlc| {
-            let promised = Ballot { hlc: Hlc(hlc), writer: Writer(3) };
+            let promised = Ballot { hlc: Hlc(hlc), writer: WriterId(3) };
             check_tombstone_droppable(&floor(10, 8), Hlc(5), (&version(5), Hlc(5)), Some(promised))
         };
         assert_eq!(with(10), Ok(true));
@@ -278,7 +278,7 @@ mod tests {
             may_drop_orphan_register(
                 &floor(10, 8),
                 Hlc(5),
-                Ballot { hlc: Hlc(hlc), writer: Writer(3) },
+                Ballot { hlc: Hlc(hlc), writer: WriterId(3) },
             )
         };
         assert_eq!([orphan(5), orphan(6), orphan(11)], [true, false, false]);
@@ -287,7 +287,7 @@ mod tests {
     #[test]
     fn register_stays_for_a_needed_result_or_a_recent_promise() {
         let age = RegisterRetention { now: Hlc::from_ms(1000), promised_up_to: Hlc(5) };
-        let [old, recent] = [5, 6].map(|hlc| Ballot { hlc: Hlc(hlc), writer: Writer(3) });
+        let [old, recent] = [5, 6].map(|hlc| Ballot { hlc: Hlc(hlc), writer: WriterId(3) });
         let [expired, needed] = [1000, 1001].map(|until_ms| {
             IdempotencyHistory::new(vec![IdempotencyRecord {
                 request: IdempotencyId { key: 1, request: 1 },
@@ -309,7 +309,7 @@ mod tests {
         let holding = |hlc, written: Option<u64>, content: &Content| Register {
             promised: Ballot::default(),
             accepted: Some(Accepted {
-                ballot: Ballot { hlc: Hlc(hlc), writer: Writer(1) },
+                ballot: Ballot { hlc: Hlc(hlc), writer: WriterId(1) },
                 op: OpId(uuid::Uuid::nil()),
                 record: written.map(|v| Record::new(&key, version(v), Hlc(v), content.clone())),
                 recent: IdempotencyHistory::NONE,

@@ -26,7 +26,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 pub use super::bootstrap_conflict::BootstrapConflict;
-use a3_types::{Announcement, ClusterId, Epoch, InstanceId, Member, NodeNum, Topology, Writer};
+use a3_types::{Announcement, ClusterId, Epoch, InstanceId, Member, NodeNum, Topology, WriterId};
 
 use super::planner;
 
@@ -42,7 +42,7 @@ const SOLO_BOOTSTRAP_DELAY: Duration = Duration::from_secs(8);
 /// that name to the node's previous address for 30 s.
 const SOLO_BOOTSTRAP_DNS_DELAY: Duration = Duration::from_secs(45);
 /// Once a node knows this many peers, it saves traffic by leaving the peer list out of most replies
-/// (see [`BootstrapMachine::reply_to`]).
+/// (see [`BootstrapMachine::announcements_for_reply`]).
 const LARGE_CLUSTER_PEERS_MIN: usize = 8;
 
 type NodeInstance = (NodeNum, InstanceId);
@@ -252,7 +252,7 @@ impl BootstrapMachine {
     /// cluster, only replies to or from the lowest-numbered node therefore contain the full list.
     /// That node needs the lists to propose the cluster, and the other nodes discover each other
     /// through it.
-    pub fn reply_to(&self, sender: NodeNum) -> Vec<Announcement> {
+    pub fn announcements_for_reply(&self, sender: NodeNum) -> Vec<Announcement> {
         let lower = sender.min(self.own_announcement.node);
         let involves_lowest = self.peers.keys().next().is_none_or(|(lowest, _)| lower <= *lowest);
         if involves_lowest || self.peers.len() < LARGE_CLUSTER_PEERS_MIN {
@@ -396,10 +396,10 @@ pub fn format_nodes<'a>(nodes: impl IntoIterator<Item = &'a NodeNum>) -> String 
 /// Builds epoch 1 of a new cluster. The founders are sorted and given consecutive writer numbers.
 pub fn first_topology(founders: &[Announcement], cluster_id: ClusterId) -> Topology {
     let mut members: Vec<Member> =
-        founders.iter().map(|a| a.to_member(Writer::default())).collect();
+        founders.iter().map(|a| a.to_member(WriterId::default())).collect();
     members.sort_by_key(|m| m.node);
 
-    let mut next_writer = Writer(1);
+    let mut next_writer = WriterId(1);
     for member in &mut members {
         member.writer = next_writer;
         next_writer.0 += 1;

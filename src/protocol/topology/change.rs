@@ -11,7 +11,8 @@
 
 use a3_types::limits::{MEMBERS_MAX, REPLICATION_FACTOR_MAX, WEIGHT_MAX, ZONE_BYTES_MAX};
 use a3_types::{
-    Announcement, Epoch, Features, Member, NodeNum, PendingChange, Topology, TopologyChange, Writer,
+    Announcement, Epoch, FeatureLevel, Member, NodeNum, PendingChange, Topology, TopologyChange,
+    WriterId,
 };
 
 use crate::topology::planner;
@@ -222,7 +223,7 @@ fn add_member(
     }
 
     let writer = next.next_writer;
-    next.next_writer = Writer(writer.0.checked_add(1).ok_or(InvalidChange::WritersExhausted)?);
+    next.next_writer = WriterId(writer.0.checked_add(1).ok_or(InvalidChange::WritersExhausted)?);
     next.members.push(newcomer.to_member(writer));
     next.members.sort_by_key(|m| m.node);
     Ok(TopologyChange::Join { node: newcomer.node })
@@ -292,7 +293,7 @@ pub(super) fn to_announcement(member: &Member, rf: u8) -> Announcement {
         http_address: member.http_address.clone(),
         cluster_size: 0,
         rf,
-        features: Features::default(),
+        features: FeatureLevel::default(),
     }
 }
 
@@ -330,7 +331,7 @@ mod tests {
 
         assert_eq!(
             (next.epoch, next.joining_member(), next.next_writer),
-            (Epoch(2), Some(NodeNum(4)), Writer(5))
+            (Epoch(2), Some(NodeNum(4)), WriterId(5))
         );
         let gained = next.ring.iter().filter(|homes| homes.contains(&NodeNum(4))).count();
         assert_eq!((gained, next.moving_slots().count()), (128, 128));
@@ -358,7 +359,7 @@ mod tests {
             (&aborted.members, &aborted.ring, aborted.epoch),
             (&old.members, &old.ring, Epoch(3))
         );
-        assert_eq!(aborted.next_writer, Writer(5), "a writer number is never used twice");
+        assert_eq!(aborted.next_writer, WriterId(5), "a writer number is never used twice");
     }
 
     #[test]

@@ -25,7 +25,8 @@
 use std::collections::BTreeSet;
 
 use a3_types::{
-    Announcement, Ballot, Epoch, Features, Hlc, NodeNum, Slot, Topology, Vote, Writer, majority,
+    Announcement, Ballot, Epoch, FeatureLevel, Hlc, NodeNum, Slot, Topology, Vote, WriterId,
+    majority,
 };
 
 /// Returns the topology in which the new instance replaces the member of the same number. `None` if
@@ -42,7 +43,7 @@ pub fn with_replacement(topology: &Topology, newcomer: &Announcement) -> Option<
     member.mesh_address.clone_from(&newcomer.mesh_address);
     member.http_address.clone_from(&newcomer.http_address);
 
-    next.next_writer = Writer(next.next_writer.0.checked_add(1)?);
+    next.next_writer = WriterId(next.next_writer.0.checked_add(1)?);
     next.epoch = Epoch(topology.epoch.0 + 1);
     Some(next)
 }
@@ -50,7 +51,7 @@ pub fn with_replacement(topology: &Topology, newcomer: &Announcement) -> Option<
 /// Returns the topology with a higher feature level, which every member must support. Returns
 /// `None` if the level is already that high. It also returns `None` during a topology change,
 /// because a new epoch would restart the slot transfers.
-pub fn with_features(topology: &Topology, features: Features) -> Option<Topology> {
+pub fn with_features(topology: &Topology, features: FeatureLevel) -> Option<Topology> {
     let epoch = Epoch(topology.epoch.0 + 1);
     (features > topology.features && topology.moving.is_none()).then(|| Topology {
         epoch,
@@ -229,7 +230,7 @@ mod tests {
     use crate::topology::testing::{initial_topology, newcomer};
 
     fn ballot(hlc: u64, writer: u32) -> Ballot {
-        Ballot { hlc: Hlc(hlc), writer: Writer(writer) }
+        Ballot { hlc: Hlc(hlc), writer: WriterId(writer) }
     }
 
     #[test]
@@ -239,7 +240,10 @@ mod tests {
         next.check().unwrap();
 
         let member = next.member(NodeNum(2)).unwrap();
-        assert_eq!((member.writer, next.next_writer, next.epoch), (Writer(4), Writer(5), Epoch(2)));
+        assert_eq!(
+            (member.writer, next.next_writer, next.epoch),
+            (WriterId(4), WriterId(5), Epoch(2))
+        );
         assert_eq!((&next.ring, replaced_members(&old, &next)), (&old.ring, vec![NodeNum(2)]));
         assert_eq!(
             with_replacement(&old, &newcomer(2, 2)),
@@ -263,7 +267,7 @@ mod tests {
         let mut two = with_replacement(&next, &newcomer(3, 30)).unwrap();
         two.epoch = Epoch(2);
         let mut same_writer = next.clone();
-        same_writer.members[1].writer = Writer(2);
+        same_writer.members[1].writer = WriterId(2);
         let mut moved = next.clone();
         moved.ring[0].reverse();
 
@@ -286,7 +290,7 @@ mod tests {
         let bases = [0, 1, 2, 3].map(|slot| second.base_version_after_loss(Slot(slot)).hlc.0);
         assert_eq!(bases, [0, 50, 51, 51], "a base never falls, even if the clock does");
 
-        let mixed = Topology { features: Features::default(), ..initial_topology(3, 1) };
+        let mixed = Topology { features: FeatureLevel::default(), ..initial_topology(3, 1) };
         assert_eq!(with_data_loss(&mixed, slots([1, 2]), Hlc(50)), None);
     }
 

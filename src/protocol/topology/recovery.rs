@@ -133,7 +133,11 @@ pub fn is_needed(topology: &Topology, conditions: &MemberConditions) -> bool {
 }
 
 /// Whether the cluster needs a recovery if the members that are down never return.
-pub fn is_needed_without(topology: &Topology, down: &[NodeNum], rebuilding: &[NodeNum]) -> bool {
+pub fn is_needed_if_members_lost(
+    topology: &Topology,
+    down: &[NodeNum],
+    rebuilding: &[NodeNum],
+) -> bool {
     if down.is_empty() {
         return false;
     }
@@ -229,7 +233,7 @@ pub fn recovered_topology(
 #[doc(hidden)]
 pub use {
     MemberConditions as Conditions, assess_losses as losses, happened_between as is_between,
-    recovered_topology as recovered,
+    is_needed_if_members_lost as is_needed_without, recovered_topology as recovered,
 };
 
 #[cfg(test)]

@@ -12,7 +12,7 @@
 //!
 //! ```
 //! # use a3_protocol::topology::{bootstrap::first_topology, ring::Ring};
-//! # use a3_types::{Announcement, ClusterId, Features, InstanceId, Key, Level, NodeNum};
+//! # use a3_types::{Announcement, ClusterId, FeatureLevel, InstanceId, Key, Level, NodeNum};
 //! # use uuid::Uuid;
 //! // Five nodes form a cluster with a replication factor of three.
 //! let nodes = [1, 2, 3, 4, 5].map(|number| Announcement {
@@ -24,7 +24,7 @@
 //! #   weight: 1,
 //! #   mesh_address: format!("n{number}:50051"),
 //! #   http_address: format!("n{number}:8000"),
-//! #   features: Features::SUPPORTED,
+//! #   features: FeatureLevel::SUPPORTED,
 //!     // ...
 //! });
 //! let ring = Ring::new(first_topology(&nodes, ClusterId(Uuid::nil())).into());

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use a3_types::{
-    Announcement, ClusterId, Epoch, Features, InstanceId, Member, NodeNum, Slot, Topology, Writer,
+    Announcement, ClusterId, Epoch, FeatureLevel, InstanceId, Member, NodeNum, Slot, Topology,
+    WriterId,
 };
 use uuid::Uuid;
 
@@ -18,7 +19,7 @@ pub fn topology(epoch: u64, nodes: u16, rf: u8) -> Arc<Topology> {
     let member = |n: u16| Member {
         node: NodeNum(n),
         instance: InstanceId(Uuid::from_u128(n.into())),
-        writer: Writer(n.into()),
+        writer: WriterId(n.into()),
         zone: None,
         weight: 1,
         mesh_address: format!("127.0.0.1:{}", 50050 + n),
@@ -33,9 +34,9 @@ pub fn topology(epoch: u64, nodes: u16, rf: u8) -> Arc<Topology> {
         rf,
         members: (1..=nodes).map(member).collect(),
         ring: Slot::all().map(homes).collect(),
-        next_writer: Writer(u32::from(nodes) + 1),
+        next_writer: WriterId(u32::from(nodes) + 1),
         moving: None,
-        features: Features::SUPPORTED,
+        features: FeatureLevel::SUPPORTED,
         data_losses: Vec::new(),
     })
 }
@@ -50,7 +51,7 @@ pub fn newcomer(node: u16, instance: u128) -> Announcement {
         http_address: "h:1".into(),
         cluster_size: 3,
         rf: 2,
-        features: Features::SUPPORTED,
+        features: FeatureLevel::SUPPORTED,
     }
 }
 

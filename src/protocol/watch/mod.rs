@@ -114,7 +114,7 @@ struct FollowedLog {
     /// Whether the member has replied since the watch began.
     has_replied: bool,
     /// When the log was last read to the end, measured at the time the request was sent.
-    read_to_end_ms: Option<u64>,
+    caught_up_at_ms: Option<u64>,
     /// When the last reply with changes arrived.
     last_change_ms: Option<u64>,
 }
@@ -206,7 +206,7 @@ impl WatchMachine {
     ///
     /// # Errors
     /// Fails if an epoch was skipped, or if a watched slot now has different replicas.
-    pub fn move_to(&mut self, ring: Arc<Ring>) -> Result<(), WatchGone> {
+    pub fn switch_ring(&mut self, ring: Arc<Ring>) -> Result<(), WatchGone> {
         let replaced = consensus::replaced_members(self.ring.topology(), ring.topology());
         let has_same_replicas = |slot: Slot| {
             let before = covering_replicas(&self.ring, slot);
@@ -297,7 +297,7 @@ impl WatchMachine {
             member.last_change_ms = Some(now_ms);
         }
         if is_at_end {
-            member.read_to_end_ms = Some(sent_ms);
+            member.caught_up_at_ms = Some(sent_ms);
         }
 
         // If the log no longer contains our position, we have missed changes. This does not apply
@@ -379,7 +379,7 @@ impl WatchMachine {
     /// every slot. It must also have read the log of every member in `busy`. Those members had just
     /// sent changes to the feed, which other replicas may not have received yet.
     pub fn has_caught_up(&self, since_ms: u64, busy: &[NodeNum]) -> bool {
-        let is_read = |log: &FollowedLog| log.read_to_end_ms.is_some_and(|at| at > since_ms);
+        let is_read = |log: &FollowedLog| log.caught_up_at_ms.is_some_and(|at| at > since_ms);
         busy.iter().all(|node| self.members.get(node).is_some_and(is_read))
             && self.slots.iter().all(|slot| self.covers_slot(slot, |_, log| is_read(log)))
     }
@@ -393,7 +393,7 @@ impl WatchMachine {
             && self.cursor().has_passed(feed)
     }
 
-    pub fn reported_mut(&mut self) -> &mut ReportedVersions {
+    pub fn reported_versions_mut(&mut self) -> &mut ReportedVersions {
         &mut self.reported_versions
     }
 

@@ -95,12 +95,12 @@ impl ReportedVersions {
 
 #[cfg(test)]
 mod tests {
-    use a3_types::{Hlc, Writer};
+    use a3_types::{Hlc, WriterId};
 
     use super::*;
 
     fn change(key: String, hlc: u64) -> KeyChange {
-        let version = Version::plain(Hlc(hlc), Writer(1));
+        let version = Version::plain(Hlc(hlc), WriterId(1));
         KeyChange { key: Key::new(key).unwrap(), version, kind: ChangeKind::Delete }
     }
 

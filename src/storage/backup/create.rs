@@ -36,7 +36,7 @@ use tokio::time::Instant;
 use super::in_place::SnapshotPages;
 use super::verify::{self, InvalidBackup};
 use crate::checkpoint::Checkpointer;
-use crate::database::batch_error::is_damage;
+use crate::database::batch_error::indicates_damage;
 use crate::database::connection::{self, Role};
 use crate::database::files::is_quota_exhausted;
 use crate::database::migrations::SCHEMA_VERSION;
@@ -49,9 +49,9 @@ use crate::tables::singletons;
 use crate::threads::{pause, spawn};
 
 /// The disk space that a backup copy must leave free for client writes, which take priority.
-const RESERVE_BYTES: u64 = 16 * 1024 * 1024;
+const FREE_DISK_RESERVE_BYTES: u64 = 16 * 1024 * 1024;
 /// How many SQLite VM instructions run between cancellation checks. This is a few thousand rows.
-const INSTRUCTIONS_PER_CHECK: i32 = 10_000;
+const INSTRUCTIONS_PER_CANCEL_CHECK: i32 = 10_000;
 const CHUNK_BYTES: usize = 128 * 1024;
 /// How many chunks are buffered for the client.
 const BUFFERED_CHUNKS_MAX: usize = 8;
@@ -107,7 +107,7 @@ impl Backups {
                 source,
                 cancellation,
                 now_ms,
-                is_full,
+                is_disk_full: is_full,
                 started_at: Instant::now(),
                 metrics: Metrics::new(),
             };
@@ -208,7 +208,7 @@ struct BackupJob {
     source: BackupSource,
     cancellation: Arc<BackupCancellation>,
     now_ms: u64,
-    is_full: bool,
+    is_disk_full: bool,
     started_at: Instant,
     metrics: Metrics,
 }
@@ -308,7 +308,7 @@ impl BackupJob {
     fn prepare_in_place(&self) -> Result<VerifiedBackup, BackupError> {
         let conn =
             connection::open(self.database_path(), Role::Checkpointer).map_err(backup_error)?;
-        let Some(snapshot) = self.source.checkpointer.freeze_file(&conn) else {
+        let Some(snapshot) = self.source.checkpointer.open_checkpointed_snapshot(&conn) else {
             let reason = "there is not enough disk space for a copy, and the write-ahead log \
                           cannot be checkpointed; free some space, or stop other processes that \
                           are reading the database";
@@ -331,11 +331,11 @@ impl BackupJob {
 
     /// Returns how much disk space must remain free after the copy is made.
     fn free_bytes_min(&self) -> u64 {
-        self.source.checkpointer.disk.measure_files().reserve_bytes() + RESERVE_BYTES
+        self.source.checkpointer.disk.measure_files().reserve_bytes() + FREE_DISK_RESERVE_BYTES
     }
 
     fn check_capacity(&self) -> Result<(), BackupError> {
-        if self.is_full {
+        if self.is_disk_full {
             return Err(BackupError::DiskFull("the disk is full".into()));
         }
 
@@ -374,7 +374,7 @@ impl BackupJob {
         let result = self.source.read_pool.read_detached(move |conn| {
             // With a memory map, the whole file would count toward the process's memory usage.
             conn.pragma_update(None, "mmap_size", 0)?;
-            conn.progress_handler(INSTRUCTIONS_PER_CHECK, Some(should_stop))?;
+            conn.progress_handler(INSTRUCTIONS_PER_CANCEL_CHECK, Some(should_stop))?;
             conn.execute("VACUUM INTO ?1", [copy])
         });
         let Err(error) = result.map_err(store_error)? else { return Ok(()) };
@@ -392,8 +392,11 @@ impl BackupJob {
     /// Verifies every page and row, and returns the backup's metadata.
     fn verify(&self, conn: &Connection) -> Result<BackupMetadata, BackupError> {
         let cancellation = Arc::clone(&self.cancellation);
-        conn.progress_handler(INSTRUCTIONS_PER_CHECK, Some(move || cancellation.is_cancelled()))
-            .map_err(sqlite_error)?;
+        conn.progress_handler(
+            INSTRUCTIONS_PER_CANCEL_CHECK,
+            Some(move || cancellation.is_cancelled()),
+        )
+        .map_err(sqlite_error)?;
 
         let Identity { node, instance, cluster: Some(cluster), .. } = self.source.identity else {
             return Err(BackupError::NotReady("the node has not joined a cluster yet".into()));
@@ -500,7 +503,7 @@ fn sqlite_error(error: rusqlite::Error) -> BackupError {
         Some(ErrorCode::DiskFull) => {
             BackupError::DiskFull("the disk filled up during the backup".into())
         }
-        _ if is_damage(&error) => BackupError::Damaged(error.to_string()),
+        _ if indicates_damage(&error) => BackupError::Damaged(error.to_string()),
         _ => backup_error(error),
     }
 }

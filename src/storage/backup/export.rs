@@ -31,7 +31,7 @@ use serde::Serialize;
 use super::read_metadata;
 use super::stopped::{self, StoppedDatabase};
 use super::verify::{self, InvalidBackup};
-use crate::database::batch_error::is_damage_or_bad_schema;
+use crate::database::batch_error::indicates_damage_or_bad_schema;
 use crate::database::migrations::{MigrationError, SCHEMA_VERSION};
 use crate::startup::page_check;
 
@@ -62,14 +62,14 @@ impl ExportError {
     }
 
     fn sqlite(file: &Path, error: &rusqlite::Error) -> Self {
-        if is_damage_or_bad_schema(error) {
+        if indicates_damage_or_bad_schema(error) {
             Self::invalid(file, error.to_string())
         } else {
             Self::Sqlite { path: file.to_owned(), reason: error.to_string() }
         }
     }
 
-    fn aborted(file: &Path, abort: ExportAbort) -> Self {
+    fn from_abort(file: &Path, abort: ExportAbort) -> Self {
         match abort {
             ExportAbort::InvalidBackup(InvalidBackup::Damaged(reason)) => {
                 Self::invalid(file, reason)
@@ -198,7 +198,7 @@ fn print_database(database: &mut StoppedDatabase, out: &mut dyn Write) -> io::Re
 fn export_backup(file: &Path, out: &mut dyn Write) -> Result<BackupMetadata, ExportError> {
     let (conn, about) = open_backup(file)?;
     let seed = TokenSeed::for_cluster(about.cluster);
-    let export_error = |abort| ExportError::aborted(file, abort);
+    let export_error = |abort| ExportError::from_abort(file, abort);
 
     let mut tombstones = 0;
     let print_record = |key: &Key, record: Record| {
@@ -239,7 +239,7 @@ fn open_backup(file: &Path) -> Result<(Connection, BackupMetadata), ExportError>
     conn.pragma_update(None, "trusted_schema", false).map_err(sqlite_error)?;
 
     let about =
-        read_metadata(&conn, file).map_err(|error| ExportError::aborted(file, error.into()))?;
+        read_metadata(&conn, file).map_err(|error| ExportError::from_abort(file, error.into()))?;
     if about.schema > SCHEMA_VERSION {
         let newer = MigrationError::NewerSchema { found: about.schema };
         return Err(ExportError::invalid(file, newer.to_string()));
@@ -258,7 +258,7 @@ fn print(out: &mut dyn Write, line: &impl Serialize) -> io::Result<()> {
 
 /// Returns the values for a pair of fields such as `key` and `key_base64`. Exactly one is set.
 fn text_or_base64(bytes: &[u8]) -> (Option<&str>, Option<String>) {
-    match text::as_text(bytes, text::json_escaped_len) {
+    match text::as_text_if_compact(bytes, text::json_escaped_len) {
         Some(text) => (Some(text), None),
         None => (None, Some(BASE64_STANDARD.encode(bytes))),
     }
@@ -291,7 +291,7 @@ fn backup_line<'a>(key: &'a Key, record: &'a Record) -> BackupLine<'a> {
 
 #[cfg(test)]
 mod tests {
-    use a3_types::{Hlc, Version, Writer};
+    use a3_types::{Hlc, Version, WriterId};
 
     use super::*;
 
@@ -308,7 +308,7 @@ mod tests {
 
         for value in contents {
             let bytes = value.len();
-            let version = Version::plain(Hlc(5), Writer(1));
+            let version = Version::plain(Hlc(5), WriterId(1));
             let record = Record::new(&key, version, version.hlc, Content::value(value.clone()));
             let mut out = Vec::new();
             print(&mut out, &backup_line(&key, &record)).unwrap();

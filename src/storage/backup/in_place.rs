@@ -15,7 +15,7 @@ use crate::database::connection::PAGE_BYTES;
 use crate::disk_space::free_pages::FreePages;
 
 /// The header bytes that say whether a database uses a write-ahead log.
-pub(super) const JOURNAL_MODE_BYTES: std::ops::Range<usize> = 18..20;
+pub(super) const JOURNAL_MODE_HEADER_RANGE: std::ops::Range<usize> = 18..20;
 /// The header value for a database without a write-ahead log. Backups use it so that SQLite does
 /// not create log files when it opens them.
 const ROLLBACK_JOURNAL_MODE: u8 = 1;
@@ -61,7 +61,7 @@ impl Read for SnapshotPages {
             self.file.read_exact_at(&mut page, page_index * PAGE_BYTES)?;
         }
         if page_index == 0 {
-            page[JOURNAL_MODE_BYTES].fill(ROLLBACK_JOURNAL_MODE);
+            page[JOURNAL_MODE_HEADER_RANGE].fill(ROLLBACK_JOURNAL_MODE);
         }
 
         let read = (&page[offset..]).read(buffer)?;

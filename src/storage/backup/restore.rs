@@ -46,19 +46,19 @@ use a3_protocol::repair::rollback::sole_replica_slots;
 use a3_protocol::topology::consensus;
 use a3_protocol::topology::ring::Ring;
 use a3_types::{
-    Announcement, BackupMetadata, BackupRows, Features, Hlc, Identity, InstanceId, Key, NodeNum,
-    Slot, TokenSeed, Topology, Writer,
+    Announcement, BackupMetadata, BackupRows, FeatureLevel, Hlc, Identity, InstanceId, Key,
+    NodeNum, Slot, TokenSeed, Topology, WriterId,
 };
 use rusqlite::{Connection, OpenFlags, params};
 
 use super::read_metadata;
 use super::verify::{self, InvalidBackup};
 use crate::OpenError;
-use crate::database::batch_error::is_damage_or_bad_schema;
+use crate::database::batch_error::indicates_damage_or_bad_schema;
 use crate::database::files::sync_directory;
 use crate::database::migrations::{self, MigrationError, SCHEMA_VERSION};
 use crate::engine::expiry;
-use crate::startup::data_dir::{DATABASE_FILE, DataDir, LOCK_FILE, RESTORING_FILE};
+use crate::startup::data_dir::{DATABASE_FILE, DataDir, LOCK_FILE, RESTORE_MARKER_FILE};
 use crate::startup::page_check;
 use crate::startup::renewal::{RetainedData, delete_promises};
 use crate::tables::singletons;
@@ -81,7 +81,7 @@ pub struct RestoreOptions {
     /// The wall clock, in milliseconds since 1970.
     pub now_ms: u64,
     /// The highest feature level that restoring a single-node cluster may enable.
-    pub features_max: Option<Features>,
+    pub features_max: Option<FeatureLevel>,
 }
 
 #[derive(Clone, Debug)]
@@ -138,10 +138,10 @@ fn io_error(path: &Path) -> impl Fn(io::Error) -> RestoreError {
     move |source| RestoreError::Io { path: path.to_owned(), source }
 }
 
-/// Creates a data directory from a backup. The directory is on disk when this returns.
+/// Creates a data directory from a backup. The directory is synced to disk before this returns.
 ///
 /// # Errors
-/// See [`RestoreError`]. No node starts from an unfinished directory, and the next
+/// See [`RestoreError`]. A node refuses to start from a partially restored directory, and the next
 /// restore starts over.
 pub fn restore(
     options: &RestoreOptions,
@@ -153,7 +153,7 @@ pub fn restore(
     check_empty(data_dir)?;
 
     let database = dir.database_path();
-    let marker = data_dir.join(RESTORING_FILE);
+    let marker = data_dir.join(RESTORE_MARKER_FILE);
     File::create(&marker).and_then(|marker| marker.sync_all()).map_err(io_error(&marker))?;
     sync_directory(data_dir).map_err(io_error(data_dir))?;
 
@@ -251,7 +251,7 @@ fn is_restored_file(name: &str) -> bool {
 
 /// Checks that the directory is empty, or else clears out the remains of an unfinished restore.
 fn check_empty(dir: &Path) -> Result<(), RestoreError> {
-    if dir.join(RESTORING_FILE).try_exists().map_err(io_error(dir))? {
+    if dir.join(RESTORE_MARKER_FILE).try_exists().map_err(io_error(dir))? {
         return remove_restored_files(dir).map_err(io_error(dir));
     }
 
@@ -395,7 +395,7 @@ impl Restore<'_> {
         let next_topology = if rebuilding {
             None
         } else {
-            topology.next_writer = random_writer(topology.next_writer, entropy);
+            topology.next_writer = random_writer_number(topology.next_writer, entropy);
             Some(self.admit_sole_member(&conn, &topology, instance)?)
         };
 
@@ -446,7 +446,8 @@ impl Restore<'_> {
         let now = Hlc::from_ms(self.options.now_ms).max(reservation);
         singletons::reserve_clock(conn, now).map_err(|e| self.sqlite_error(&e))?;
 
-        next.features = next.features.max(Features::SUPPORTED.at_most(self.options.features_max));
+        next.features =
+            next.features.max(FeatureLevel::SUPPORTED.at_most(self.options.features_max));
         next.record_loss(Slot::all().collect(), now);
         Ok(next)
     }
@@ -465,7 +466,7 @@ impl Restore<'_> {
     fn classify_error(&self, error: impl Into<InvalidBackup>) -> RestoreError {
         match error.into() {
             InvalidBackup::Damaged(reason) => self.invalid_backup_error(reason),
-            InvalidBackup::Sqlite(error) if is_damage_or_bad_schema(&error) => {
+            InvalidBackup::Sqlite(error) if indicates_damage_or_bad_schema(&error) => {
                 self.invalid_backup_error(error)
             }
             InvalidBackup::Sqlite(error) => self.sqlite_error(&error),
@@ -496,16 +497,16 @@ fn announcement(
         http_address: options.http_address.clone(),
         cluster_size: 1,
         rf: topology.rf,
-        features: Features::SUPPORTED,
+        features: FeatureLevel::SUPPORTED,
     }
 }
 
 /// Picks the writer number (the node's ID within versions) for a restored single-node cluster. It
 /// is random, so that nodes restored from the same backup do not issue the same versions.
-fn random_writer(next: Writer, entropy: &dyn Entropy) -> Writer {
+fn random_writer_number(next: WriterId, entropy: &dyn Entropy) -> WriterId {
     // `u32::MAX` is never assigned, and one number must be left for the next member.
     let range = (u32::MAX - 1).saturating_sub(next.0).min(RANDOM_WRITER_RANGE_SIZE);
-    Writer(next.0 + entropy.below(range.into()) as u32)
+    WriterId(next.0 + entropy.below(range.into()) as u32)
 }
 
 /// Rebuilds the expiry and tombstone lists from the records in one transaction, since there is no
@@ -566,7 +567,7 @@ mod tests {
             (u32::MAX - 1, u32::MAX - 1),
         ] {
             for _ in 0..100 {
-                let writer = random_writer(Writer(next), &entropy).0;
+                let writer = random_writer_number(WriterId(next), &entropy).0;
                 assert!((next..=last).contains(&writer), "{writer}");
             }
         }

@@ -12,7 +12,7 @@ use std::path::Path;
 use a3_types::{Key, Record, Slot};
 use rusqlite::{Connection, OpenFlags, Params, Row};
 
-use super::in_place::JOURNAL_MODE_BYTES;
+use super::in_place::JOURNAL_MODE_HEADER_RANGE;
 use crate::database::connection;
 use crate::database::migrations::{MigrationError, SCHEMA_VERSION};
 use crate::startup::data_dir::{DATABASE_FILE, LOCK_FILE};
@@ -28,7 +28,8 @@ type Visitor<'a> = &'a mut dyn FnMut(&Key, &Record) -> io::Result<()>;
 pub(super) fn is_database(path: &Path) -> bool {
     let Ok(file) = File::open(path) else { return false };
     let mut mode = [0; 2];
-    file.read_exact_at(&mut mode, JOURNAL_MODE_BYTES.start as u64).is_ok() && mode == WAL_MODE
+    file.read_exact_at(&mut mode, JOURNAL_MODE_HEADER_RANGE.start as u64).is_ok()
+        && mode == WAL_MODE
 }
 
 pub(super) struct StoppedDatabase {
@@ -67,7 +68,7 @@ impl StoppedDatabase {
     /// Visits every intact record. If a damaged page interrupts a slot, the slot is also read in
     /// reverse order to reach the records beyond that page.
     pub(super) fn for_each_record(&mut self, visit: Visitor<'_>) -> io::Result<()> {
-        let [ascending, descending] = row::SLOT_FROM_BOTH_ENDS;
+        let [ascending, descending] = row::SCAN_SLOT_ASC_AND_DESC;
         for slot in Slot::all() {
             if !self.for_each_row(ascending, [slot.0], visit)? {
                 self.for_each_row(descending, [slot.0], visit)?;

@@ -26,14 +26,14 @@ impl BatchError {
     pub(crate) fn from_sqlite(error: &rusqlite::Error) -> Self {
         match error.sqlite_error_code() {
             Some(ErrorCode::DiskFull) => BatchError::DiskFull,
-            _ if lacks_space_for_index(error) => BatchError::DiskFull,
+            _ if is_wal_index_out_of_space(error) => BatchError::DiskFull,
             Some(ErrorCode::DatabaseBusy | ErrorCode::DatabaseLocked) => BatchError::Busy,
             _ => BatchError::Failed(error.to_string()),
         }
     }
 
     pub(crate) fn from_commit_error(error: &rusqlite::Error) -> Self {
-        if lacks_space_for_index(error) {
+        if is_wal_index_out_of_space(error) {
             BatchError::DiskFullInCommit
         } else {
             BatchError::from_sqlite(error)
@@ -43,12 +43,12 @@ impl BatchError {
 
 /// Whether the disk was too full for SQLite to grow the write-ahead log's index (the `-shm` file).
 /// When this happens in a commit, the log itself has already been synced (see `sqlite3WalFrames`).
-fn lacks_space_for_index(error: &rusqlite::Error) -> bool {
+fn is_wal_index_out_of_space(error: &rusqlite::Error) -> bool {
     error.sqlite_error().is_some_and(|e| e.extended_code == ffi::SQLITE_IOERR_SHMSIZE)
 }
 
 /// Whether the error means that the database on disk is damaged.
-pub(crate) fn is_damage(error: &rusqlite::Error) -> bool {
+pub(crate) fn indicates_damage(error: &rusqlite::Error) -> bool {
     // A statement that rewrites a row found a column whose type does not match the schema.
     if error.sqlite_error().is_some_and(|e| e.extended_code == ffi::SQLITE_CONSTRAINT_DATATYPE) {
         return true;
@@ -61,8 +61,8 @@ pub(crate) fn is_damage(error: &rusqlite::Error) -> bool {
     }
 }
 
-/// Like [`is_damage`], but also recognizes a schema that does not match our statements.
-pub(crate) fn is_damage_or_bad_schema(error: &rusqlite::Error) -> bool {
+/// Like [`indicates_damage`], but also recognizes a schema that does not match our statements.
+pub(crate) fn indicates_damage_or_bad_schema(error: &rusqlite::Error) -> bool {
     // `SQLITE_ERROR` means that a table or column used by the statement is missing.
-    is_damage(error) || error.sqlite_error_code() == Some(ErrorCode::Unknown)
+    indicates_damage(error) || error.sqlite_error_code() == Some(ErrorCode::Unknown)
 }

@@ -11,7 +11,7 @@ use rustix::process::{Resource, getrlimit};
 
 /// The size of the file that is written to test for an exhausted disk quota. It is larger than both
 /// a full batch and the largest possible value.
-const PROBE_BYTES: usize = 96 * 1024 * 1024;
+const QUOTA_PROBE_BYTES: usize = 96 * 1024 * 1024;
 const CHUNK_BYTES: usize = 1024 * 1024;
 
 /// Syncs a directory's entries to disk.
@@ -65,7 +65,7 @@ fn write_probe(path: &Path) -> io::Result<()> {
     }
 
     let chunk = vec![1; CHUNK_BYTES];
-    for _ in 0..PROBE_BYTES / CHUNK_BYTES {
+    for _ in 0..QUOTA_PROBE_BYTES / CHUNK_BYTES {
         file.write_all(&chunk)?;
     }
     Ok(())
@@ -73,7 +73,7 @@ fn write_probe(path: &Path) -> io::Result<()> {
 
 /// Whether 90% of the process's file descriptors are in use. A new descriptor gets the lowest free
 /// number, so there is no need to count them.
-pub(crate) fn has_few_descriptors() -> bool {
+pub(crate) fn is_low_on_file_descriptors() -> bool {
     let Some(limit) = getrlimit(Resource::Nofile).current else { return false };
     match fcntl_dupfd_cloexec(io::stderr(), 0) {
         Ok(lowest) => u64::try_from(lowest.as_raw_fd()).is_ok_and(|fd| fd >= limit - limit / 10),

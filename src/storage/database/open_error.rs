@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use a3_types::{ClusterId, NodeNum};
 
 use super::migrations::{self, MigrationError};
-use crate::database::batch_error::is_damage_or_bad_schema;
+use crate::database::batch_error::indicates_damage_or_bad_schema;
 
 /// Why a store could not be opened. The data directory is unchanged unless the error is `Io`,
 /// `Sqlite` or `Threads`.
@@ -70,7 +70,7 @@ impl OpenError {
     pub(crate) fn sqlite(path: &Path, error: &rusqlite::Error) -> Self {
         let path = path.to_owned();
         let reason = error.to_string();
-        if is_damage_or_bad_schema(error) {
+        if indicates_damage_or_bad_schema(error) {
             OpenError::Damaged { path, reason }
         } else {
             OpenError::Sqlite { path, reason }

@@ -36,9 +36,9 @@ const RESERVE_DIVISOR: u64 = 32;
 const RESERVE_BYTES_MIN: u64 = 4 * MIB;
 const RESERVE_BYTES_MAX: u64 = 64 * MIB;
 /// The write-ahead log is limited to the free space divided by this number. A lack of space never
-/// pushes the limit below [`LOG_BYTES_MIN`].
+/// pushes the limit below [`WAL_LIMIT_BYTES_MIN`].
 const WAL_LIMIT_DIVISOR: u64 = 8;
-const LOG_BYTES_MIN: u64 = MIB;
+const WAL_LIMIT_BYTES_MIN: u64 = MIB;
 /// A ballast file that is deleted to make space if the disk is completely full at startup.
 const SPARE_FILE: &str = "spare";
 const SPARE_BYTES: u64 = MIB;
@@ -107,7 +107,7 @@ pub(crate) struct Disk {
     /// The files that SQLite has open, with their inodes.
     open_files: Vec<(PathBuf, u64)>,
     /// The log's size limit as of the last measurement. It shrinks as the disk fills up.
-    log_limit: AtomicU64,
+    wal_limit_bytes: AtomicU64,
 }
 
 impl Disk {
@@ -119,12 +119,12 @@ impl Disk {
             wal_path,
             wal_bytes_max,
             open_files,
-            log_limit: AtomicU64::new(wal_bytes_max),
+            wal_limit_bytes: AtomicU64::new(wal_bytes_max),
         }
     }
 
-    pub(crate) fn log_limit(&self) -> u64 {
-        self.log_limit.load(Ordering::Relaxed)
+    pub(crate) fn wal_limit_bytes(&self) -> u64 {
+        self.wal_limit_bytes.load(Ordering::Relaxed)
     }
 
     /// Returns the sizes that the file system reports, using 0 for any that cannot be read.
@@ -182,8 +182,8 @@ impl Disk {
 
         if usage.total_bytes > 0 {
             let limit =
-                ((usage.free_bytes + usage.wal_bytes) / WAL_LIMIT_DIVISOR).max(LOG_BYTES_MIN);
-            self.log_limit.store(limit.min(self.wal_bytes_max), Ordering::Relaxed);
+                ((usage.free_bytes + usage.wal_bytes) / WAL_LIMIT_DIVISOR).max(WAL_LIMIT_BYTES_MIN);
+            self.wal_limit_bytes.store(limit.min(self.wal_bytes_max), Ordering::Relaxed);
         }
 
         if status.fault() == Some(DiskFault::Full) && usage.headroom_bytes() > 0 {
@@ -195,7 +195,7 @@ impl Disk {
                 ..usage
             };
         }
-        status.set_watermark(usage.headroom_bytes() <= 0);
+        status.set_watermark_reached(usage.headroom_bytes() <= 0);
         usage
     }
 
@@ -321,7 +321,7 @@ fn disk_cost(mutation: &Mutation) -> i64 {
 
 #[cfg(test)]
 mod tests {
-    use a3_types::{Content, Hlc, Key, Record, Token, Version, Writer};
+    use a3_types::{Content, Hlc, Key, Record, Token, Version, WriterId};
 
     use super::*;
     use CallKind::{Background, Client, ReadRepair};
@@ -343,7 +343,7 @@ mod tests {
     fn write(content: Content) -> Mutation {
         let key = Key::new("k").unwrap();
         let written = Hlc(1);
-        let record = Record::new(&key, Version::plain(written, Writer(1)), written, content);
+        let record = Record::new(&key, Version::plain(written, WriterId(1)), written, content);
         Mutation::Write { token: Token(0), key, record }
     }
 

@@ -27,7 +27,7 @@ impl Batch<'_> {
         results_of: &[u128],
     ) -> rusqlite::Result<ReplicaReply> {
         let reply = self.promise(slot, key, ballot, results_of);
-        self.unless_damaged(slot, key, reply, ReplicaReply::Refused(Refusal::Damaged))
+        self.fall_back_if_damaged(slot, key, reply, ReplicaReply::Refused(Refusal::Damaged))
     }
 
     /// Handles a Paxos accept: stores the state and promises the `next` ballot. Nothing is written
@@ -40,7 +40,7 @@ impl Batch<'_> {
         next: Ballot,
     ) -> rusqlite::Result<ReplicaReply> {
         let reply = self.accept_state(slot, key, accepted, next);
-        self.unless_damaged(slot, key, reply, ReplicaReply::Refused(Refusal::Damaged))
+        self.fall_back_if_damaged(slot, key, reply, ReplicaReply::Refused(Refusal::Damaged))
     }
 
     /// Merges another replica's register for the key into the local one.
@@ -51,11 +51,11 @@ impl Batch<'_> {
         other: &Register,
     ) -> rusqlite::Result<MutationOutcome> {
         let merged = self.merge_register(slot, key, other).map(|()| MutationOutcome::Done);
-        self.unless_damaged(slot, key, merged, MutationOutcome::Damaged)
+        self.fall_back_if_damaged(slot, key, merged, MutationOutcome::Damaged)
     }
 
     /// Unwraps `result`. If the register is damaged, reports the damage and returns `fallback`.
-    fn unless_damaged<T>(
+    fn fall_back_if_damaged<T>(
         &self,
         slot: Slot,
         key: &Key,
@@ -136,7 +136,7 @@ impl Batch<'_> {
             return Ok(ReplicaReply::Preempted { promised });
         }
 
-        let stub = self.with_stub(slot, key, accepted)?;
+        let stub = self.stub_if_redundant(slot, key, accepted)?;
         register::put_accepted(conn, slot, key, stub.as_ref().unwrap_or(accepted), next, previous)?;
         Ok(ReplicaReply::Accepted)
     }
@@ -154,7 +154,7 @@ impl Batch<'_> {
 
         let ballot = state.as_ref().map(|state| state.ballot);
         if let Some(newer) = other.accepted.as_ref().filter(|theirs| Some(theirs.ballot) > ballot) {
-            let stub = self.with_stub(slot, key, newer)?;
+            let stub = self.stub_if_redundant(slot, key, newer)?;
             let newer = stub.as_ref().unwrap_or(newer);
             register::put_accepted(conn, slot, key, newer, promised_ballot, state)?;
         } else {

@@ -6,7 +6,7 @@
 //! - A damaged hint is treated as absent: a new hint replaces it, and deleting it always succeeds.
 
 use a3_ports::{Refusal, ReplicaReply};
-use a3_protocol::replica::{self, HintRule};
+use a3_protocol::replica::{self, HintDecision};
 use a3_types::{Key, KeyChange, NodeNum, Record, Slot, Version};
 use rusqlite::params;
 
@@ -40,20 +40,20 @@ impl Batch<'_> {
             .map(|(hint, stored)| (stored.version, hint.counts_toward_quorum));
 
         match replica::decide_hint(existing, record.version, counted, bytes, headroom) {
-            HintRule::Full => {
+            HintDecision::Full => {
                 let stored_bytes = self.hint_counters().bytes();
                 self.engine.counters.on_hint_rejected(stored_bytes);
                 return Ok(ReplicaReply::Refused(Refusal::HintsFull));
             }
-            HintRule::AlreadyStored => return Ok(ReplicaReply::Hinted),
-            HintRule::Promote => {
+            HintDecision::AlreadyStored => return Ok(ReplicaReply::Hinted),
+            HintDecision::Promote => {
                 conn.prepare_cached(
                     "UPDATE hints SET counted = 1 WHERE target = ?1 AND slot = ?2 AND key = ?3",
                 )?
                 .execute(params![target.0, slot.0, key.as_bytes()])?;
                 return Ok(ReplicaReply::Hinted);
             }
-            HintRule::Keep { counted } => {
+            HintDecision::Keep { counted } => {
                 let large = found.as_ref().and_then(|hint| hint.row.large_value_id());
                 let columns = RecordColumns::store_value(conn, key, record, large)?;
                 let kept_at_ms = self.now.wall_ms as i64;
@@ -75,7 +75,7 @@ impl Batch<'_> {
         Ok(ReplicaReply::Hinted)
     }
 
-    pub(super) fn forget_hints(
+    pub(super) fn delete_delivered_hints(
         &mut self,
         hints: &[(NodeNum, Slot, Key, Version)],
     ) -> rusqlite::Result<()> {

@@ -33,7 +33,7 @@ use a3_protocol::replica::{self, WriteRule};
 use a3_types::{Floor, Key, KeyChange, NodeNum, Record, Slot, SlotFloor, Token};
 use rusqlite::{CachedStatement, Connection, params};
 
-use super::database::batch_error::{BatchError, is_damage};
+use super::database::batch_error::{BatchError, indicates_damage};
 use super::database::connection::{self, Role, SyncMode};
 use super::database::files::is_quota_exhausted;
 use super::index::cache::RecordCache;
@@ -187,7 +187,7 @@ impl Engine {
         damaged: &[usize],
     ) -> Result<Vec<MutationOutcome>, BatchAbort> {
         // Keep recounts and checkpoints from starting in the middle of the transaction.
-        let _gate = self.counters.commit_gate();
+        let _gate = self.counters.commit_lock();
         let mut batch = Batch::begin(self, now)?;
 
         let mut outcomes = Vec::with_capacity(mutations.len());
@@ -198,7 +198,7 @@ impl Engine {
             }
             match batch.apply(mutation) {
                 Ok(outcome) => outcomes.push(outcome),
-                Err(e) if is_damage(&e) => {
+                Err(e) if indicates_damage(&e) => {
                     self.report_damage(mutation, &e);
                     return Err(BatchAbort::DamagedPage(index));
                 }
@@ -336,7 +336,7 @@ impl<'e> Batch<'e> {
             Mutation::Accept { slot, key, accepted, next } => {
                 self.accept(*slot, key, accepted, *next).map(Reply)
             }
-            Mutation::ForgetHints(hints) => self.forget_hints(hints).map(done),
+            Mutation::ForgetHints(hints) => self.delete_delivered_hints(hints).map(done),
             Mutation::DropHints { kept_before_ms, limit } => {
                 self.drop_hints(*kept_before_ms, *limit).map(Dropped)
             }
@@ -346,13 +346,15 @@ impl<'e> Batch<'e> {
             Mutation::Vote(vote) => singletons::save_vote(conn, vote).map(done),
             Mutation::Mark(mark) => singletons::save_disk_mark(conn, *mark).map(done),
             Mutation::ReserveClock(until) => singletons::reserve_clock(conn, *until).map(done),
-            Mutation::ReleaseClock(last) => singletons::release_clock(conn, *last).map(done),
+            Mutation::ReleaseClock(last) => {
+                singletons::shrink_clock_reservation(conn, *last).map(done)
+            }
             Mutation::MergeEntries(entries) => self.merge_entries(entries),
             Mutation::DropCovered { floor, keys } => {
                 self.drop_records_below_floor(floor, keys).map(Dropped)
             }
             Mutation::DropSlot { seed, slot } => self.drop_slot(*seed, *slot),
-            Mutation::DropRedundantRegisterValues => self.drop_old_copies().map(done),
+            Mutation::DropRedundantRegisterValues => self.drop_legacy_register_values().map(done),
             Mutation::Raise(floors) => self.raise_floors(floors).map(done),
             Mutation::Purge { seed, drop, age, keys } => {
                 self.purge(*seed, drop, *age, keys).map(Purged)

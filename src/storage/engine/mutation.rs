@@ -6,7 +6,7 @@ use a3_ports::{DiskChangeReason, ReplicaReply, ReplicaRequest, SlotEntry};
 use a3_protocol::access::ListedToken;
 use a3_protocol::repair::purge::RegisterRetention;
 use a3_types::{
-    Accepted, AccessId, Ballot, DropRequest, DropResult, Floor, Hlc, IdempotencyRecord, Key,
+    Accepted, AccessTokenId, Ballot, DropRequest, DropResult, Floor, Hlc, IdempotencyRecord, Key,
     NodeNum, Record, ResultId, Slot, SlotFloor, StoredResult, Token, TokenSeed, Topology, Version,
     Vote,
 };
@@ -65,7 +65,7 @@ pub enum Mutation {
     Proposal(Arc<Topology>),
     Vote(Box<Vote>),
     /// Replaces or deletes entries in the access token list.
-    Tokens(Vec<(AccessId, Option<ListedToken>)>),
+    Tokens(Vec<(AccessTokenId, Option<ListedToken>)>),
     ReserveClock(Hlc),
     /// Saves the counter that lets peers detect a disk rollback.
     Mark(u64),

@@ -64,13 +64,15 @@ impl Batch<'_> {
                 }
                 // The key is damaged, so its record cannot be looked up. Delete only its entry in
                 // the tombstone list, if it has one.
-                Err(_) => self.delete_list_entry(request.slot, raw_key, *listed_at)?,
+                Err(_) => {
+                    self.delete_tombstone_entry_if_listed(request.slot, raw_key, *listed_at)?
+                }
             }
         }
         Ok(dropped)
     }
 
-    fn delete_list_entry(
+    fn delete_tombstone_entry_if_listed(
         &self,
         slot: Slot,
         raw_key: &[u8],
@@ -117,7 +119,7 @@ impl Batch<'_> {
             found.as_ref().and_then(LoadedRow::record).filter(|record| record.is_tombstone());
         if tombstone.map(|record| record.written) != listed_at {
             // The entry in the tombstone list no longer matches the key's record.
-            self.delete_list_entry(slot, key.as_bytes(), listed_at)?;
+            self.delete_tombstone_entry_if_listed(slot, key.as_bytes(), listed_at)?;
         }
 
         match (&found, tombstone) {

@@ -28,7 +28,7 @@ impl Engine {
     /// Whether the mutation's value is already on disk, and therefore needs no extra space. For a
     /// `Write`, this checks the key's record and its register. For an `Accept`, it checks only the
     /// record.
-    pub(crate) fn has_value_of(&self, mutation: &Mutation) -> bool {
+    pub(crate) fn is_value_already_stored(&self, mutation: &Mutation) -> bool {
         match mutation {
             Mutation::Write { token, key, record } => {
                 let head = register::find_head(&self.conn, token.slot(), key).ok().flatten();
@@ -46,7 +46,7 @@ impl Engine {
 
     /// Whether registers written by an older release still need
     /// [`Mutation::DropRedundantRegisterValues`].
-    pub(crate) fn has_old_copies(&self) -> bool {
+    pub(crate) fn has_legacy_register_values(&self) -> bool {
         let sql = "SELECT EXISTS (SELECT 1 FROM old_copies)";
         self.conn.query_row(sql, [], |row| row.get(0)).unwrap_or(false)
     }
@@ -55,7 +55,7 @@ impl Engine {
 impl Batch<'_> {
     /// Returns `accepted` with its value replaced by a stub if the key's stored record makes that
     /// value redundant. Returns `None` if the register must keep the value.
-    pub(super) fn with_stub(
+    pub(super) fn stub_if_redundant(
         &self,
         slot: Slot,
         key: &Key,
@@ -81,14 +81,14 @@ impl Batch<'_> {
         key: &Key,
         row: &Record,
     ) -> rusqlite::Result<Option<i64>> {
-        match self.release_intact_copy(slot, key, row) {
+        match self.try_drop_redundant_register_value(slot, key, row) {
             Ok(id) => Ok(id),
             Err(RegisterReadError::Damaged(_)) => Ok(None),
             Err(RegisterReadError::Sqlite(error)) => Err(error),
         }
     }
 
-    fn release_intact_copy(
+    fn try_drop_redundant_register_value(
         &self,
         slot: Slot,
         key: &Key,
@@ -120,7 +120,7 @@ impl Batch<'_> {
         let Some(stub) = stub else { return Ok(None) };
 
         let released_id = match state.large_value_id {
-            Some(id) if is_same && record::is_value_of(conn, id, key, row)? => {
+            Some(id) if is_same && record::large_value_matches_record(conn, id, key, row)? => {
                 state.large_value_id.take()
             }
             _ => None,
@@ -131,7 +131,7 @@ impl Batch<'_> {
 
     /// Removes redundant values from the next batch of Paxos registers written by an older release.
     /// The `old_copies` table stores where to resume, and is empty once the cleanup is complete.
-    pub(super) fn drop_old_copies(&self) -> rusqlite::Result<()> {
+    pub(super) fn drop_legacy_register_values(&self) -> rusqlite::Result<()> {
         let conn = &self.engine.conn;
         let cursor =
             conn.query_row("DELETE FROM old_copies RETURNING slot, key", [], Cursor::from_row);
@@ -151,7 +151,7 @@ impl Batch<'_> {
 
             cursor = next;
             rows += 1;
-            bytes += self.drop_old_copy(&cursor)?;
+            bytes += self.drop_legacy_register_value(&cursor)?;
         }
 
         conn.execute("INSERT INTO old_copies VALUES (?1, ?2)", params![cursor.slot, cursor.key])?;
@@ -160,7 +160,7 @@ impl Batch<'_> {
 
     /// Removes the value from the register at `cursor` if the key's record makes it redundant.
     /// Returns the size of that record.
-    fn drop_old_copy(&self, cursor: &Cursor) -> rusqlite::Result<u64> {
+    fn drop_legacy_register_value(&self, cursor: &Cursor) -> rusqlite::Result<u64> {
         let conn = &self.engine.conn;
         let Ok(slot) = u8::try_from(cursor.slot).map(Slot) else { return Ok(0) };
         let Ok(key) = Key::new(cursor.key.clone()) else { return Ok(0) };

@@ -51,10 +51,10 @@ impl Batch<'_> {
     }
 
     pub(super) fn result_count(&self) -> u64 {
-        self.result_row_count + self.logged_results() as u64
+        self.result_row_count + self.logged_result_count() as u64
     }
 
-    fn logged_results(&self) -> usize {
+    fn logged_result_count(&self) -> usize {
         (self.engine.result_log.len() + self.result_log_changes.added.len())
             .saturating_sub(self.result_log_changes.removed.len())
     }
@@ -101,7 +101,7 @@ impl Batch<'_> {
     /// Returns the position at which to append `result` to the result log, or `None` if it must go
     /// into the `results` table instead.
     fn next_position(&mut self, result: &IdempotencyRecord) -> rusqlite::Result<Option<i64>> {
-        if self.logged_results() >= self.engine.logged_results_max {
+        if self.logged_result_count() >= self.engine.logged_results_max {
             return Ok(None);
         }
 

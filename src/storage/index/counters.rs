@@ -95,7 +95,7 @@ impl RecountState {
 }
 
 struct RecordCounters {
-    slots: Box<[SlotCount]>,
+    slot_counts: Box<[SlotCount]>,
     total: SlotCount,
     tree: HashTree,
     recounts: Box<[RecountState]>,
@@ -104,7 +104,7 @@ struct RecordCounters {
 
 impl RecordCounters {
     fn merge(&mut self, slot: Slot, change: SlotCount, sign: i64) {
-        self.slots[slot.index()].merge(change, sign);
+        self.slot_counts[slot.index()].merge(change, sign);
         self.total.merge(change, sign);
     }
 
@@ -137,7 +137,7 @@ pub(crate) struct CounterSnapshot {
 
 /// The counters of a store, shared by its threads and by callers that need totals.
 pub(crate) struct Counters {
-    commit_gate: Mutex<()>,
+    commit_lock: Mutex<()>,
     record_counters: Mutex<RecordCounters>,
     /// Wakes the counter thread when a slot needs a recount or the store is closing.
     recount_wakeup: Condvar,
@@ -153,7 +153,7 @@ pub(crate) struct Counters {
 impl Counters {
     pub(crate) fn new(hints: HintCounters) -> Self {
         let rows = RecordCounters {
-            slots: vec![SlotCount::default(); Slot::COUNT].into(),
+            slot_counts: vec![SlotCount::default(); Slot::COUNT].into(),
             total: SlotCount::default(),
             tree: HashTree::new(),
             recounts: vec![RecountState::NEEDS_RECOUNT; Slot::COUNT].into(),
@@ -161,7 +161,7 @@ impl Counters {
         };
 
         Self {
-            commit_gate: Mutex::new(()),
+            commit_lock: Mutex::new(()),
             record_counters: Mutex::new(rows),
             recount_wakeup: Condvar::new(),
             hint_count: AtomicU64::new(hints.count()),
@@ -174,11 +174,11 @@ impl Counters {
 
     /// Takes the lock that blocks commits. The writer holds it from the start of each transaction
     /// until the counters are updated, so any other holder sees counters that match the database.
-    pub(crate) fn commit_gate(&self) -> MutexGuard<'_, ()> {
-        self.commit_gate.lock()
+    pub(crate) fn commit_lock(&self) -> MutexGuard<'_, ()> {
+        self.commit_lock.lock()
     }
 
-    /// Applies a commit's changes to the counters. The caller must hold the `commit_gate` lock.
+    /// Applies a commit's changes to the counters. The caller must hold the `commit_lock` lock.
     pub(crate) fn apply(&self, changes: CounterChanges) {
         if !changes.row_changes.is_empty() {
             let mut rows = self.record_counters.lock();
@@ -201,13 +201,13 @@ impl Counters {
     }
 
     /// Returns a slot's counters as the baseline for a recount. The caller must hold the
-    /// `commit_gate` lock across this call and the opening of its database snapshot, so that the
+    /// `commit_lock` lock across this call and the opening of its database snapshot, so that the
     /// two match.
     pub(crate) fn snapshot(&self, slot: Slot) -> CounterSnapshot {
         let rows = self.record_counters.lock();
         let invalidation_count = rows.recounts[slot.index()].invalidation_count;
         CounterSnapshot {
-            count: rows.slots[slot.index()],
+            count: rows.slot_counts[slot.index()],
             leaf_hashes: rows.tree.leaf_hashes(slot),
             invalidation_count,
         }
@@ -303,7 +303,7 @@ impl Counters {
         let rows = self.record_counters.lock();
         rows.recounts[slot.index()]
             .has_exact_sums
-            .then(|| (rows.slots[slot.index()], rows.tree.leaf_hashes(slot)))
+            .then(|| (rows.slot_counts[slot.index()], rows.tree.leaf_hashes(slot)))
     }
 
     /// Initializes a slot's counters from the values saved at shutdown, which avoids a recount.
@@ -325,7 +325,7 @@ impl Counters {
         let rows = self.record_counters.lock();
         rows.recounts[slot.index()]
             .has_exact_totals
-            .then(|| rows.slots[slot.index()].tombstones.max(0) as u64)
+            .then(|| rows.slot_counts[slot.index()].tombstones.max(0) as u64)
     }
 
     pub(crate) fn hints(&self) -> HintCounters {
@@ -338,7 +338,7 @@ impl Counters {
 
     /// Whether hint storage is full. After a hint is rejected for lack of space, this stays true
     /// until usage has dropped by 10%.
-    pub(crate) fn has_full_hints(&self) -> bool {
+    pub(crate) fn is_hint_storage_full(&self) -> bool {
         let full_at = self.hint_bytes_at_last_rejection.load(Ordering::Relaxed);
         if full_at > 0 && self.hint_counters.lock().bytes() < full_at - full_at / 10 {
             self.hint_bytes_at_last_rejection.store(0, Ordering::Relaxed);

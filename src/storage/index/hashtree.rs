@@ -54,28 +54,28 @@ pub(super) struct HashTree {
     // The leaves use two arrays, because an array of structs would pad each leaf from 24 to 32
     // bytes. Both arrays start out zeroed, so they use no physical memory until they are written.
     hashes: Box<[u128]>,
-    records: Box<[u64]>,
-    slots: Box<[HashSum]>,
+    leaf_record_counts: Box<[u64]>,
+    slot_sums: Box<[HashSum]>,
 }
 
 impl HashTree {
     pub(super) fn new() -> Self {
         Self {
             hashes: vec![0; Leaf::COUNT].into(),
-            records: vec![0; Leaf::COUNT].into(),
-            slots: vec![HashSum::default(); Slot::COUNT].into(),
+            leaf_record_counts: vec![0; Leaf::COUNT].into(),
+            slot_sums: vec![HashSum::default(); Slot::COUNT].into(),
         }
     }
 
     pub(super) fn add(&mut self, leaf: Leaf, sum: HashSum) {
         let index = leaf.index();
         self.hashes[index] = self.hashes[index].wrapping_add(sum.hash);
-        self.records[index] = self.records[index].wrapping_add(sum.records);
-        self.slots[leaf.slot().index()].add(sum);
+        self.leaf_record_counts[index] = self.leaf_record_counts[index].wrapping_add(sum.records);
+        self.slot_sums[leaf.slot().index()].add(sum);
     }
 
     pub(super) fn slot(&self, slot: Slot) -> HashSum {
-        self.slots[slot.index()]
+        self.slot_sums[slot.index()]
     }
 
     /// Returns the hashes of the slot's leaves, in order.
@@ -84,7 +84,7 @@ impl HashTree {
     }
 
     fn leaf_hash(&self, leaf: Leaf) -> HashSum {
-        HashSum { hash: self.hashes[leaf.index()], records: self.records[leaf.index()] }
+        HashSum { hash: self.hashes[leaf.index()], records: self.leaf_record_counts[leaf.index()] }
     }
 
     /// Corrects a slot's leaf hashes after a recount. `found` holds the recomputed hashes, and

@@ -64,7 +64,7 @@ fn recount_slot(
     seed: &impl Fn() -> Option<TokenSeed>,
 ) -> rusqlite::Result<()> {
     let baseline = {
-        let _between_commits = counters.commit_gate();
+        let _between_commits = counters.commit_lock();
         let begin = conn.execute_batch("BEGIN; SELECT 1 FROM records LIMIT 1");
         begin.map(|()| counters.snapshot(slot))
     };

@@ -15,7 +15,7 @@ use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use super::counters::Counters;
 use super::hashtree;
-use crate::database::batch_error::is_damage;
+use crate::database::batch_error::indicates_damage;
 use crate::database::connection::{self, SyncMode};
 use crate::tables::singletons;
 use crate::tables::slot_count::SlotCount;
@@ -46,7 +46,7 @@ pub(crate) fn save(conn: &Connection, counters: &Counters) -> rusqlite::Result<(
         )?;
     }
 
-    singletons::save_sums_checksum(&transaction, total_checksum.digest())?;
+    singletons::save_counters_checksum(&transaction, total_checksum.digest())?;
     transaction.commit()
 }
 
@@ -64,7 +64,7 @@ pub(crate) fn restore(
     let loaded = load(conn);
 
     connection::set_synchronous(conn, SyncMode::Full)?;
-    singletons::delete_sums_checksum(conn)?;
+    singletons::delete_counters_checksum(conn)?;
     connection::set_synchronous(conn, durability)?;
 
     match loaded {
@@ -78,7 +78,7 @@ pub(crate) fn restore(
             }
         }
         Ok(_) => log::warn!("the saved Merkle tree hashes are damaged; recounting the records"),
-        Err(error) if is_damage(&error) => {
+        Err(error) if indicates_damage(&error) => {
             log::warn!(%error, "the saved Merkle tree hashes are damaged; recounting the records")
         }
         Err(error) => return Err(error),

@@ -262,7 +262,7 @@ impl<'a> ScanMerge<'a> {
         let ScanRange { slot, hint_target, next_position, .. } = &self.ranges[index];
         if hint_target.is_none()
             && let Some(position) = next_position
-            && !slot_walk::is_intact_before(self.conn, self.seed, *slot, position)?
+            && !slot_walk::is_previous_row_intact(self.conn, self.seed, *slot, position)?
         {
             self.metrics.report_damaged_row(
                 *slot,
@@ -317,7 +317,7 @@ impl<'a> ScanMerge<'a> {
         if !self.scan.values {
             return Ok(Some(RecordInfo { value: None, ..info }));
         }
-        let is_omitted = self.scan.omits_huge && info.lacks_huge_value();
+        let is_omitted = self.scan.omits_huge && info.is_huge_value_omitted();
         if info.tombstone || info.value.is_some() || is_omitted {
             return Ok(Some(info));
         }

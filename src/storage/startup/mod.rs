@@ -157,7 +157,7 @@ fn open_checked(
         return Err(damaged(reason.to_owned()));
     }
 
-    rewrite_log(&dir.wal_path(), &path).map_err(io_error)?;
+    rewrite_wal(&dir.wal_path(), &path).map_err(io_error)?;
     let engine = match Engine::open(&path, options.node, options.durability, options.hint_bytes_max)
     {
         Err(OpenError::NewerSchema { found, .. })
@@ -193,7 +193,7 @@ fn open_checked(
 /// The file is replaced with a copy, because after a failed write, ext4 may keep reading the old
 /// blocks as zeros no matter what is written to them. However, if another process has the database
 /// open, the log is rewritten in place, since that process would keep using the old file.
-fn rewrite_log(path: &Path, database: &Path) -> io::Result<()> {
+fn rewrite_wal(path: &Path, database: &Path) -> io::Result<()> {
     let old = match File::options().read(true).write(true).open(path) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
         result => result?,
@@ -208,11 +208,11 @@ fn rewrite_log(path: &Path, database: &Path) -> io::Result<()> {
     let try_lock =
         |database: &File| fcntl_lock(database, FlockOperation::NonBlockingLockExclusive).is_ok();
     if !database.as_ref().is_ok_and(try_lock) {
-        return copy_synced(&old, &old);
+        return copy_and_sync(&old, &old);
     }
 
     let new = path.with_extension("db-wal.new");
-    match File::create(&new).and_then(|file| copy_synced(&old, &file)) {
+    match File::create(&new).and_then(|file| copy_and_sync(&old, &file)) {
         Ok(()) => {
             std::fs::rename(&new, path)?;
             path.parent().map_or(Ok(()), sync_directory)
@@ -220,13 +220,13 @@ fn rewrite_log(path: &Path, database: &Path) -> io::Result<()> {
         Err(error) => {
             // Ignore errors, since the new file may never have been created.
             let _ = std::fs::remove_file(&new);
-            if is_out_of_space(&error) { copy_synced(&old, &old) } else { Err(error) }
+            if is_out_of_space(&error) { copy_and_sync(&old, &old) } else { Err(error) }
         }
     }
 }
 
 /// Copies with plain reads and writes, because an in-kernel copy may share blocks with the source.
-fn copy_synced(from: &File, to: &File) -> io::Result<()> {
+fn copy_and_sync(from: &File, to: &File) -> io::Result<()> {
     let mut buffer = vec![0; REWRITE_BUFFER_BYTES];
     let mut offset = 0;
 
@@ -256,7 +256,7 @@ mod tests {
         let log = dir.path().join("a3.db-wal");
         let database = dir.path().join("a3.db");
         std::fs::write(&database, "rows").unwrap();
-        rewrite_log(&log, &database).unwrap();
+        rewrite_wal(&log, &database).unwrap();
         assert!(!log.exists());
 
         let bytes: Vec<u8> = (0..REWRITE_BUFFER_BYTES + 5).map(|n| n as u8).collect();
@@ -264,7 +264,7 @@ mod tests {
         let inode_of = |path: &Path| std::fs::metadata(path).unwrap().ino();
         let before = File::open(&log).unwrap();
 
-        rewrite_log(&log, &database).unwrap();
+        rewrite_wal(&log, &database).unwrap();
         assert_eq!(std::fs::read(&log).unwrap(), bytes);
         assert_ne!(inode_of(&log), before.metadata().unwrap().ino(), "in new blocks");
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 2, "the database and its log");
@@ -308,12 +308,12 @@ mod tests {
 
         let file = || std::fs::metadata(&log).unwrap().ino();
         let before = (file(), std::fs::read(&log).unwrap());
-        rewrite_log(&log, &database).unwrap();
+        rewrite_wal(&log, &database).unwrap();
         assert_eq!((file(), std::fs::read(&log).unwrap()), before);
 
         other.kill().unwrap();
         other.wait().unwrap();
-        rewrite_log(&log, &database).unwrap();
+        rewrite_wal(&log, &database).unwrap();
         assert_ne!(file(), before.0);
     }
 }

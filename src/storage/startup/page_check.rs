@@ -18,7 +18,7 @@ use a3_ports::log;
 use rusqlite::{Connection, ErrorCode};
 use rustix::io::Errno;
 
-use crate::database::batch_error::{is_damage, is_damage_or_bad_schema};
+use crate::database::batch_error::{indicates_damage, indicates_damage_or_bad_schema};
 use crate::database::connection::{MMAP_BYTES, PAGE_BYTES};
 use crate::database::migrations;
 use crate::status::StoreStatus;
@@ -29,7 +29,7 @@ use crate::tables::{singletons, tokens};
 const STARTUP_CHECK_BYTES_MAX: u64 = 64 * 1024 * 1024;
 /// Files up to this size are checked at startup after a crash, which takes a few seconds at most.
 /// Larger ones are checked in the background.
-const CRASH_CHECK_BYTES_MAX: u64 = 256 * 1024 * 1024;
+const POST_CRASH_CHECK_BYTES_MAX: u64 = 256 * 1024 * 1024;
 
 /// The header fields that are the same in all of our databases, as offsets and expected bytes.
 const CONSTANT_HEADER_FIELDS: [(usize, &[u8]); 5] = [
@@ -91,7 +91,7 @@ pub(super) fn is_readable(path: &Path, bytes: u64, after_crash: bool) -> io::Res
 
 /// Whether the file is small enough to check all of its pages at startup.
 pub(super) fn is_checked_at_startup(bytes: u64, after_crash: bool) -> bool {
-    bytes <= if after_crash { CRASH_CHECK_BYTES_MAX } else { STARTUP_CHECK_BYTES_MAX }
+    bytes <= if after_crash { POST_CRASH_CHECK_BYTES_MAX } else { STARTUP_CHECK_BYTES_MAX }
 }
 
 /// Checks an open, migrated database, and describes the first problem found. With `check_pages`,
@@ -104,7 +104,7 @@ pub(crate) fn check_contents(
     check_pages: bool,
 ) -> rusqlite::Result<Option<String>> {
     match find_damage(conn, check_pages) {
-        Err(error) if is_damage_or_bad_schema(&error) => Ok(Some(error.to_string())),
+        Err(error) if indicates_damage_or_bad_schema(&error) => Ok(Some(error.to_string())),
         other => other,
     }
 }
@@ -122,7 +122,7 @@ fn find_damage(conn: &Connection, check_pages: bool) -> rusqlite::Result<Option<
         singletons::load_disk_mark(conn).map(drop).err(),
         tokens::load(conn).map(drop).err(),
         FloorTable::load(conn).map(drop).err(),
-        singletons::check_names(conn).err(),
+        singletons::check_entry_names(conn).err(),
     ];
     if let Some(error) = errors.into_iter().flatten().next() {
         return Ok(Some(error.to_string()));
@@ -154,7 +154,7 @@ pub(crate) fn run(conn: &Connection, status: &StoreStatus) {
     match check_integrity(conn) {
         Ok(None) => log::info!(took = ?started_at.elapsed(), "checked all pages of the database"),
         Ok(Some(damage)) => status.stop_for_damage(&damage),
-        Err(error) if is_damage(&error) => status.stop_for_damage(&error.to_string()),
+        Err(error) if indicates_damage(&error) => status.stop_for_damage(&error.to_string()),
         Err(error) if error.sqlite_error_code() == Some(ErrorCode::OperationInterrupted) => {}
         Err(error) => log::warn!(%error, "cannot check the pages of the database"),
     }
@@ -235,7 +235,7 @@ mod tests {
         assert!(is_checked_at_startup(STARTUP_CHECK_BYTES_MAX, false));
         assert!(!is_checked_at_startup(STARTUP_CHECK_BYTES_MAX + 1, false));
 
-        assert!(is_checked_at_startup(CRASH_CHECK_BYTES_MAX, true));
-        assert!(!is_checked_at_startup(CRASH_CHECK_BYTES_MAX + 1, true));
+        assert!(is_checked_at_startup(POST_CRASH_CHECK_BYTES_MAX, true));
+        assert!(!is_checked_at_startup(POST_CRASH_CHECK_BYTES_MAX + 1, true));
     }
 }

@@ -173,7 +173,7 @@ impl SqliteStore {
         let readers = conns.readers.into_iter().map(|conn| self.spawn_reader(conn));
         let readers = readers.collect::<io::Result<_>>()?;
         let read_pool = spawn("a3-pool", &self.status, move || read_pool.run())?;
-        let recounter = self.spawn_counter(conns.recounter)?;
+        let recounter = self.spawn_recounter(conns.recounter)?;
         let walker = conns.page_checker.map(|conn| self.spawn_page_checker(conn)).transpose()?;
 
         let file = Arc::new(File::options().read(true).write(true).open(dir.database_path())?);
@@ -215,7 +215,7 @@ impl SqliteStore {
         spawn("a3-reader", &self.status, move || reader.run())
     }
 
-    fn spawn_counter(&self, conn: Connection) -> io::Result<JoinHandle<()>> {
+    fn spawn_recounter(&self, conn: Connection) -> io::Result<JoinHandle<()>> {
         let counters = self.counters.clone();
         let identity = self.identity.clone();
         let status = self.status.clone();

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use a3_ports::{IdentityUpdate, NodeStateStore, StoreError, StoreFuture};
 use a3_protocol::access::{AccessList, ListedToken};
-use a3_types::{AccessId, Hlc, Identity, Topology, Vote};
+use a3_types::{AccessTokenId, Hlc, Identity, Topology, Vote};
 use futures_util::FutureExt;
 use tokio::sync::oneshot;
 
@@ -66,7 +66,7 @@ impl NodeStateStore for SqliteStore {
         self.read_pool.read(|conn, _| tokens::load(conn))
     }
 
-    fn save_tokens(&self, changes: Vec<(AccessId, Option<ListedToken>)>) -> StoreFuture<()> {
+    fn save_tokens(&self, changes: Vec<(AccessTokenId, Option<ListedToken>)>) -> StoreFuture<()> {
         ignore_outcome(self.mutate(Mutation::Tokens(changes)))
     }
 

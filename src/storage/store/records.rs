@@ -6,7 +6,7 @@ use a3_ports::{
     Backup, BackupError, ChangeLog, NodeStateStore, RecordStore, ReplicaReply, ReplicaRequest,
     StoreError, StoreFuture, StoreTotals, Submission, Submissions,
 };
-use a3_types::{Hlc, Key, Record, ScanPage, ScanRequest, Vitals};
+use a3_types::{Hlc, Key, Record, ScanPage, ScanRequest, StorageHealth};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use smallvec::SmallVec;
@@ -69,11 +69,11 @@ impl RecordStore for SqliteStore {
         self.counters.totals(self.status.is_writable())
     }
 
-    fn vitals(&self) -> Vitals {
-        Vitals {
+    fn vitals(&self) -> StorageHealth {
+        StorageHealth {
             is_full: self.status.is_full(),
-            has_full_hints: self.counters.has_full_hints(),
-            has_few_descriptors: files::has_few_descriptors(),
+            has_full_hints: self.counters.is_hint_storage_full(),
+            has_few_descriptors: files::is_low_on_file_descriptors(),
             commit_delay: self.status.commit_delay(),
         }
     }

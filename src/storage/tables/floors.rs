@@ -12,7 +12,7 @@
 use std::sync::Arc;
 
 use a3_ports::StoreError;
-use a3_types::{Ballot, Floor, Hlc, Slot, SlotFloor, Version, Writer};
+use a3_types::{Ballot, Floor, Hlc, Slot, SlotFloor, Version, WriterId};
 use parking_lot::RwLock;
 use rusqlite::{Connection, Row, params};
 use xxhash_rust::xxh3::xxh3_64;
@@ -83,8 +83,8 @@ fn read(row: &Row<'_>) -> Option<(Slot, SlotFloor)> {
     let hlc = |column| row.get::<_, i64>(column).map(|n| Hlc(n as u64)).ok();
     let int = |column| row.get::<_, u32>(column).ok();
 
-    let version = Version { hlc: hlc(2)?, writer: Writer(int(3)?), rmw: int(4)? };
-    let ballot = Ballot { hlc: hlc(5)?, writer: Writer(int(6)?) };
+    let version = Version { hlc: hlc(2)?, writer: WriterId(int(3)?), rmw: int(4)? };
+    let ballot = Ballot { hlc: hlc(5)?, writer: WriterId(int(6)?) };
     let slot_floor =
         SlotFloor { floor: Floor { written: hlc(1)?, version, ballot }, sealed: hlc(7)? };
     let slot = Slot(row.get(0).ok()?);

@@ -10,7 +10,7 @@ use rusqlite::{Connection, MAIN_DB, OptionalExtension, params};
 use crate::tables::row::{self, IntactRow, LoadedRow, RECORD_COLUMN_COUNT, RowInfo};
 
 /// Large values are verified in pieces of this size.
-const PIECE_BYTES: usize = 64 * 1024;
+const VERIFY_BUFFER_BYTES: usize = 64 * 1024;
 
 pub(crate) struct FoundRow {
     /// The row's columns. `row.intact` stays `None` until the value has been read and verified.
@@ -39,7 +39,7 @@ pub(crate) fn verify(
 }
 
 /// Whether the value with this ID in `large_values` matches the record's checksum.
-pub(crate) fn is_value_of(
+pub(crate) fn large_value_matches_record(
     conn: &Connection,
     id: i64,
     key: &Key,
@@ -49,8 +49,8 @@ pub(crate) fn is_value_of(
 
     let mut hash =
         build_record(RecordInfo::from_record(record, false), Bytes::new()).partial_checksum(key);
-    let mut buffer = vec![0; PIECE_BYTES.min(blob.len())];
-    for offset in (0..blob.len()).step_by(PIECE_BYTES) {
+    let mut buffer = vec![0; VERIFY_BUFFER_BYTES.min(blob.len())];
+    for offset in (0..blob.len()).step_by(VERIFY_BUFFER_BYTES) {
         let length = blob.read_at(&mut buffer, offset)?;
         hash.update(&buffer[..length]);
     }
@@ -63,14 +63,16 @@ pub(crate) fn load_accepted(
     slot: Slot,
     key: &Key,
 ) -> rusqlite::Result<Option<LoadedRow>> {
-    find_by(conn, row::SELECT_ACCEPTED, slot, key)?.map(|found| found.load(conn, key)).transpose()
+    find_with_query(conn, row::SELECT_ACCEPTED, slot, key)?
+        .map(|found| found.load(conn, key))
+        .transpose()
 }
 
 pub(crate) fn find(conn: &Connection, slot: Slot, key: &Key) -> rusqlite::Result<Option<FoundRow>> {
-    find_by(conn, row::SELECT_UNLESS_LARGE, slot, key)
+    find_with_query(conn, row::SELECT_RECORD_WITHOUT_LARGE_VALUE, slot, key)
 }
 
-fn find_by(
+fn find_with_query(
     conn: &Connection,
     query: &str,
     slot: Slot,
@@ -112,7 +114,7 @@ impl FoundRow {
     fn verify(self, conn: &Connection, key: &Key) -> rusqlite::Result<LoadedRow> {
         let Some((info, id)) = self.unread_value else { return Ok(self.row) };
         let record = build_record(info, Bytes::new());
-        let is_intact = is_value_of(conn, id, key, &record)?;
+        let is_intact = large_value_matches_record(conn, id, key, &record)?;
         Ok(LoadedRow {
             intact_row: is_intact.then_some(IntactRow { record, large_value_id: Some(id) }),
             ..self.row

@@ -24,7 +24,7 @@
 //! - Storing a new accepted state removes the previous state's large value.
 
 use a3_types::{
-    Accepted, Ballot, Hlc, IdempotencyHistory, Key, OpId, Record, Register, Slot, Writer,
+    Accepted, Ballot, Hlc, IdempotencyHistory, Key, OpId, Record, Register, Slot, WriterId,
 };
 use bytes::{Buf, BufMut};
 use rusqlite::{Connection, OptionalExtension, Row, params};
@@ -71,7 +71,7 @@ const PUT_ACCEPTED: &str = row::put_record!(
     "?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9"
 );
 /// Stores a register whose accepted Paxos state says that the key does not exist.
-const PUT_ABSENT: &str = "REPLACE INTO registers \
+const PUT_ACCEPTED_WITHOUT_RECORD: &str = "REPLACE INTO registers \
      (slot, key, promised_hlc, promised_writer, ballot_hlc, ballot_writer, state, seal, place) \
      VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8, ?9)";
 
@@ -130,7 +130,7 @@ pub(crate) fn put_accepted(
 
     match columns {
         Some(columns) => columns.put(&mut conn.prepare_cached(PUT_ACCEPTED)?, head),
-        None => conn.prepare_cached(PUT_ABSENT)?.execute(head).map(drop),
+        None => conn.prepare_cached(PUT_ACCEPTED_WITHOUT_RECORD)?.execute(head).map(drop),
     }
 }
 
@@ -333,7 +333,7 @@ impl RegisterHead {
         let ballot = |hlc, writer| {
             Some(Ballot {
                 hlc: Hlc(int(hlc)? as u64),
-                writer: Writer(u32::try_from(int(writer)?).ok()?),
+                writer: WriterId(u32::try_from(int(writer)?).ok()?),
             })
         };
 
@@ -446,7 +446,7 @@ mod tests {
             answer: answers[(seed % answers.len() as u128) as usize],
             version: Version {
                 hlc: Hlc(seed as u64),
-                writer: Writer(seed as u32),
+                writer: WriterId(seed as u32),
                 rmw: !seed as u32,
             },
             until_ms: if seed.is_multiple_of(2) { 0 } else { seed as u64 },

@@ -3,7 +3,7 @@
 //! both use the encoding defined here.
 //!
 //! A result is encoded in little-endian order: the hashes of the idempotency key and the request
-//! (16 bytes each), the kind of answer (1) and the version (8, 4, 4). If [`FLAG_HAS_TIME`] is set
+//! (16 bytes each), the kind of answer (1) and the version (8, 4, 4). If [`FLAG_HAS_EXPIRY`] is set
 //! in the kind byte, the expiry time follows (8). If [`FLAG_HAS_NUMBER`] is set, the answer's
 //! number comes last (8).
 //!
@@ -12,13 +12,13 @@
 
 use a3_types::{
     Hlc, IdempotencyId, IdempotencyRecord, IdempotentResult, ResultId, Slot, StoredResult, Version,
-    Writer,
+    WriterId,
 };
 use bytes::{Buf, BufMut};
 use rusqlite::{Connection, OptionalExtension as _, Row, params};
 use xxhash_rust::xxh3::Xxh3Default;
 
-const FLAG_HAS_TIME: u8 = 0x80;
+const FLAG_HAS_EXPIRY: u8 = 0x80;
 const FLAG_HAS_NUMBER: u8 = 0x40;
 
 const SELECT_RESULT: &str = "SELECT id, result, checksum FROM results WHERE slot = ?1 AND id = ?2";
@@ -92,7 +92,7 @@ pub(crate) fn encode(result: &IdempotencyRecord, bytes: &mut Vec<u8>) {
     bytes.put_u128_le(request.key);
     bytes.put_u128_le(request.request);
     let bit = |bit: u8, is_set: bool| if is_set { bit } else { 0 };
-    bytes.put_u8(kind | bit(FLAG_HAS_TIME, until_ms > 0) | bit(FLAG_HAS_NUMBER, number != 0));
+    bytes.put_u8(kind | bit(FLAG_HAS_EXPIRY, until_ms > 0) | bit(FLAG_HAS_NUMBER, number != 0));
     bytes.put_u64_le(version.hlc.0);
     bytes.put_u32_le(version.writer.0);
     bytes.put_u32_le(version.rmw);
@@ -114,13 +114,13 @@ pub(crate) fn decode(bytes: &mut &[u8]) -> Option<IdempotencyRecord> {
     let kind = bytes.try_get_u8().ok()?;
     let version = Version {
         hlc: Hlc(bytes.try_get_u64_le().ok()?),
-        writer: Writer(bytes.try_get_u32_le().ok()?),
+        writer: WriterId(bytes.try_get_u32_le().ok()?),
         rmw: bytes.try_get_u32_le().ok()?,
     };
 
-    let until_ms = if kind & FLAG_HAS_TIME == 0 { 0 } else { bytes.try_get_u64_le().ok()? };
+    let until_ms = if kind & FLAG_HAS_EXPIRY == 0 { 0 } else { bytes.try_get_u64_le().ok()? };
     let number = if kind & FLAG_HAS_NUMBER == 0 { 0 } else { bytes.try_get_i64_le().ok()? };
 
-    let answer = IdempotentResult::from_parts(kind & !(FLAG_HAS_TIME | FLAG_HAS_NUMBER), number)?;
+    let answer = IdempotentResult::from_parts(kind & !(FLAG_HAS_EXPIRY | FLAG_HAS_NUMBER), number)?;
     Some(IdempotencyRecord { request, answer, version, until_ms })
 }

@@ -10,7 +10,7 @@
 use a3_types::limits::HUGE_VALUE_BYTES_MIN;
 use a3_types::{
     Content, ContentType, Hlc, Key, NodeNum, Record, RecordInfo, RecordSummary, Slot, Version,
-    Writer,
+    WriterId,
 };
 use rusqlite::types::ValueRef;
 use rusqlite::{
@@ -74,7 +74,7 @@ pub(crate) const SELECT_RECORD: &str = select_records!(
     " FROM records r LEFT JOIN large_values l ON l.id = r.large WHERE r.slot = ?1 AND r.key = ?2"
 );
 /// Like [`SELECT_RECORD`], but omits a value over 64 KiB.
-pub(crate) const SELECT_UNLESS_LARGE: &str = select_unless_large!(
+pub(crate) const SELECT_RECORD_WITHOUT_LARGE_VALUE: &str = select_unless_large!(
     ", l.id FROM records r LEFT JOIN large_values l ON l.id = r.large \
      WHERE r.slot = ?1 AND r.key = ?2"
 );
@@ -112,7 +112,7 @@ pub(crate) const SELECT_ALL_RECORDS: &str = select_records!(
      ORDER BY r.slot, r.key"
 );
 /// Two queries for a slot's records: one in ascending key order, and one in descending order.
-pub(crate) const SLOT_FROM_BOTH_ENDS: [&str; 2] = [
+pub(crate) const SCAN_SLOT_ASC_AND_DESC: [&str; 2] = [
     select_records!(
         ", r.key FROM records r LEFT JOIN large_values l ON l.id = r.large \
          WHERE r.slot = ?1 ORDER BY r.key"
@@ -235,7 +235,7 @@ pub(crate) fn version_and_checksum(row: &Row<'_>) -> Option<(Version, u64)> {
     let int = |column| row.get_ref(column).ok()?.as_i64().ok();
     let version = Version {
         hlc: Hlc(int(COLUMN_HLC)? as u64),
-        writer: Writer(u32::try_from(int(COLUMN_WRITER)?).ok()?),
+        writer: WriterId(u32::try_from(int(COLUMN_WRITER)?).ok()?),
         rmw: u32::try_from(int(COLUMN_RMW)?).ok()?,
     };
     Some((version, int(COLUMN_CHECKSUM)? as u64))
@@ -358,7 +358,7 @@ pub(crate) fn summary_if_large(
 pub(crate) struct LoadedHint {
     pub(crate) row: LoadedRow,
     pub(crate) counts_toward_quorum: bool,
-    pub(crate) kept_at_ms: u64,
+    pub(crate) stored_at_ms: u64,
 }
 
 impl LoadedHint {
@@ -366,7 +366,7 @@ impl LoadedHint {
         Ok(Self {
             row: LoadedRow::from_row(row, key)?,
             counts_toward_quorum: row.get_ref(RECORD_COLUMN_COUNT)?.as_i64().is_ok_and(|n| n != 0),
-            kept_at_ms: row.get_ref(RECORD_COLUMN_COUNT + 1)?.as_i64().map_or(0, |ms| ms as u64),
+            stored_at_ms: row.get_ref(RECORD_COLUMN_COUNT + 1)?.as_i64().map_or(0, |ms| ms as u64),
         })
     }
 }

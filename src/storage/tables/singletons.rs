@@ -86,7 +86,7 @@ pub(crate) fn reserve_clock(conn: &Connection, until: Hlc) -> rusqlite::Result<(
 }
 
 /// Lowers the stored upper bound on this node's timestamps to `last`, the last one actually issued.
-pub(crate) fn release_clock(conn: &Connection, last: Hlc) -> rusqlite::Result<()> {
+pub(crate) fn shrink_clock_reservation(conn: &Connection, last: Hlc) -> rusqlite::Result<()> {
     save(conn, CLOCK_KEY, &last.0.to_be_bytes())
 }
 
@@ -110,7 +110,7 @@ pub(crate) fn forget_instance(conn: &Connection) -> rusqlite::Result<()> {
 }
 
 /// Stores the checksum of the saved counters, which marks them as up to date.
-pub(crate) fn save_sums_checksum(conn: &Connection, checksum: u64) -> rusqlite::Result<()> {
+pub(crate) fn save_counters_checksum(conn: &Connection, checksum: u64) -> rusqlite::Result<()> {
     save(conn, COUNTERS_CHECKSUM_KEY, &checksum.to_be_bytes())
 }
 
@@ -119,7 +119,7 @@ pub(crate) fn load_counters_checksum(conn: &Connection) -> rusqlite::Result<Opti
     Ok(read(conn, COUNTERS_CHECKSUM_KEY)?.map(StoredValue::into_u64))
 }
 
-pub(crate) fn delete_sums_checksum(conn: &Connection) -> rusqlite::Result<()> {
+pub(crate) fn delete_counters_checksum(conn: &Connection) -> rusqlite::Result<()> {
     conn.execute("DELETE FROM facts WHERE name = ?1", [COUNTERS_CHECKSUM_KEY])?;
     Ok(())
 }
@@ -129,7 +129,7 @@ pub(crate) fn delete_sums_checksum(conn: &Connection) -> rusqlite::Result<()> {
 ///
 /// # Errors
 /// Returns [`StoreError::Damaged`] if a value has an unknown name.
-pub(crate) fn check_names(conn: &Connection) -> Result<(), StoreError> {
+pub(crate) fn check_entry_names(conn: &Connection) -> Result<(), StoreError> {
     let damaged =
         |reason: String| StoreError::Damaged(format!("cannot read the `facts` table: {reason}"));
     let names = read_names(conn).map_err(|e| damaged(e.to_string()))?;

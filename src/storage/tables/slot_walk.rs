@@ -109,7 +109,7 @@ pub(crate) fn is_absent(
 
 /// Whether the row before this position is intact or absent. If that row is damaged, its real key
 /// could be at or after the position.
-pub(crate) fn is_intact_before(
+pub(crate) fn is_previous_row_intact(
     conn: &Connection,
     seed: TokenSeed,
     slot: Slot,

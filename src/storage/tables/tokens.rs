@@ -5,7 +5,7 @@
 
 use a3_ports::StoreError;
 use a3_protocol::access::{AccessEntries, AccessList, ListedToken};
-use a3_types::AccessId;
+use a3_types::AccessTokenId;
 use rusqlite::{Connection, params};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -35,7 +35,7 @@ fn read_rows(conn: &Connection) -> rusqlite::Result<Vec<(Vec<u8>, i64)>> {
 
 pub(crate) fn save(
     conn: &Connection,
-    changes: &[(AccessId, Option<ListedToken>)],
+    changes: &[(AccessTokenId, Option<ListedToken>)],
 ) -> rusqlite::Result<()> {
     for (id, token) in changes {
         match token {

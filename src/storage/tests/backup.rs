@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 use a3_ports::{Backup, BackupError, NodeStateStore, PurgeStore, RecordStore};
 use a3_types::{
-    Accepted, Announcement, Ballot, Epoch, Features, Floor, IdempotencyHistory, InstanceId, OpId,
-    Topology,
+    Accepted, Announcement, Ballot, Epoch, FeatureLevel, Floor, IdempotencyHistory, InstanceId,
+    OpId, Topology,
 };
 use ring::digest::{SHA256, digest};
 
@@ -24,7 +24,7 @@ fn topology(members: u16, rf: u8) -> Topology {
         http_address: format!("127.0.0.1:{}", 8000 + n),
         cluster_size: members,
         rf,
-        features: Features::SUPPORTED,
+        features: FeatureLevel::SUPPORTED,
     };
     a3_protocol::topology::bootstrap::first_topology(
         &(1..=members).map(founder).collect::<Vec<_>>(),

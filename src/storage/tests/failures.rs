@@ -72,7 +72,7 @@ fn shutdown_saves_the_commits_of_a_deleted_or_replaced_log() {
         damage::wait_for(store.wait_for_failure());
         assert_eq!(
             call(&*store, write("k", 3, "late")),
-            ReplicaReply::Refused(Refusal::NotWriting)
+            ReplicaReply::Refused(Refusal::WritesStopped)
         );
         store.close();
 

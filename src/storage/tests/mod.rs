@@ -29,7 +29,7 @@ use a3_ports::{
     ReplicaRequest, ReplicaResult, ReplyTo, Store, StoreError, Submission,
 };
 use a3_types::{
-    ClusterId, Content, Hlc, Identity, Key, NodeNum, Record, TokenSeed, Version, Writer,
+    ClusterId, Content, Hlc, Identity, Key, NodeNum, Record, TokenSeed, Version, WriterId,
 };
 use futures_util::future::BoxFuture;
 use smallvec::SmallVec;
@@ -89,7 +89,7 @@ fn seed() -> TokenSeed {
 }
 
 fn version(hlc: u64) -> Version {
-    Version::plain(Hlc(hlc), Writer(1))
+    Version::plain(Hlc(hlc), WriterId(1))
 }
 
 fn record(key: &Key, hlc: u64, content: Content) -> Record {

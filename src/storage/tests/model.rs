@@ -106,7 +106,7 @@ fn any_request() -> impl Strategy<Value = Change> {
             }),
             any_accepted(key.clone()).prop_map(move |accepted| ReplicaRequest::Remember {
                 key: remembering.clone(),
-                results: accepted.recent.overflow().to_vec(),
+                results: accepted.recent.overflow_entries().to_vec(),
             }),
             (any_accepted(key), 0u64..9).prop_map(move |(accepted, next)| ReplicaRequest::Accept {
                 key: accepting.clone(),

@@ -1,7 +1,7 @@
 //! Hints, singleton values, totals and the write-ahead log.
 
 use a3_ports::{HintStore, HintTotals, NodeStateStore, RecordStore, Refusal, StoreError};
-use a3_types::{Epoch, Features, InstanceId, Member, Slot, Token, Topology};
+use a3_types::{Epoch, FeatureLevel, InstanceId, Member, Slot, Token, Topology};
 use futures_util::future::BoxFuture;
 
 use super::*;
@@ -134,7 +134,7 @@ pub(crate) fn topology(epoch: u64) -> Arc<Topology> {
     let member = Member {
         node: NodeNum(1),
         instance: InstanceId(Uuid::from_u128(9)),
-        writer: Writer(1),
+        writer: WriterId(1),
         zone: None,
         weight: 1,
         mesh_address: "127.0.0.1:1".into(),
@@ -146,9 +146,9 @@ pub(crate) fn topology(epoch: u64) -> Arc<Topology> {
         rf: 1,
         members: vec![member],
         ring: vec![vec![NodeNum(1)]; Slot::COUNT],
-        next_writer: Writer(2),
+        next_writer: WriterId(2),
         moving: None,
-        features: Features::SUPPORTED,
+        features: FeatureLevel::SUPPORTED,
         data_losses: Vec::new(),
     })
 }

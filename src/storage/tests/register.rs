@@ -14,7 +14,7 @@ use crate::metrics::STORE_DAMAGED;
 use crate::tables::register::put_accepted;
 
 pub(super) fn ballot(hlc: u64) -> Ballot {
-    Ballot { hlc: Hlc(hlc), writer: Writer(3) }
+    Ballot { hlc: Hlc(hlc), writer: WriterId(3) }
 }
 
 pub(super) fn accepted(at: u64, record: Option<Record>, result_count: usize) -> Accepted {
@@ -426,7 +426,7 @@ fn accept_has_the_size_of_its_value() {
 fn stored_results_survive_a_restart_until_they_expire() {
     let dir = tempfile::tempdir().unwrap();
     let state = accepted(5, None, 10);
-    let overflow = state.recent.overflow().to_vec();
+    let overflow = state.recent.overflow_entries().to_vec();
     let mut engine = engine(dir.path());
     let remember = ReplicaRequest::Remember { key: key("k"), results: overflow.clone() };
     apply(&mut engine, vec![accept("k", state), remember.clone(), remember]);
@@ -481,8 +481,10 @@ fn large_value_is_stored_once_and_deleted_with_its_row() {
     let large = value("k", 5, vec![5; 50_000]);
     let state = accepted(5, large.clone(), 2);
     apply(&mut engine, vec![accept("k", state.clone())]);
-    assert!(engine.has_value_of(&changes(vec![write_of("k", large.clone())])[0]));
-    assert!(!engine.has_value_of(&changes(vec![write_of("k", value("k", 5, "rival"))])[0]));
+    assert!(engine.is_value_already_stored(&changes(vec![write_of("k", large.clone())])[0]));
+    assert!(
+        !engine.is_value_already_stored(&changes(vec![write_of("k", value("k", 5, "rival"))])[0])
+    );
 
     let replies = apply(&mut engine, vec![write_of("k", large.clone()), prepare("k", 6)]);
     assert_eq!(replies[1], MutationOutcome::Reply(promised(Some(state), large.clone())));
@@ -549,7 +551,7 @@ fn legacy_copies_are_dropped_unless_newer_than_their_rows() {
     drop(old);
 
     let mut engine = engine(dir.path());
-    while engine.has_old_copies() {
+    while engine.has_legacy_register_values() {
         engine.apply(BatchTime::default(), &[Mutation::DropRedundantRegisterValues]).unwrap();
     }
 

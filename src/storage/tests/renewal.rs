@@ -75,7 +75,7 @@ fn renewed_member(dir: &Path, renewal: Renewal) -> (Identity, Arc<SqliteStore>) 
 fn prepare(hlc: u64) -> ReplicaRequest {
     ReplicaRequest::Prepare {
         key: key("k"),
-        ballot: Ballot { hlc: Hlc(hlc), writer: Writer(1) },
+        ballot: Ballot { hlc: Hlc(hlc), writer: WriterId(1) },
         results_of: Vec::new(),
     }
 }

@@ -2,7 +2,7 @@
 
 use a3_ports::{HintStore, NodeStateStore, PurgeStore as _, RecordStore};
 use a3_protocol::access::{AccessEntries, ListedToken};
-use a3_types::{AccessId, Epoch, Floor, SlotSet};
+use a3_types::{AccessTokenId, Epoch, Floor, SlotSet};
 
 use super::backup::{BackupFile, backup_of, files, floor, slot, store};
 use super::rare::{eventually, wait};
@@ -29,8 +29,8 @@ fn restored_single_node_keeps_its_data_in_the_next_epoch() {
         (member.instance, false, 1)
     );
     assert_ne!(identity.instance, store.identity().instance);
-    assert_eq!((topology.epoch, topology.next_writer), (Epoch(2), Writer(member.writer.0 + 1)));
-    assert!(member.writer > Writer(1));
+    assert_eq!((topology.epoch, topology.next_writer), (Epoch(2), WriterId(member.writer.0 + 1)));
+    assert!(member.writer > WriterId(1));
     assert_eq!(member.mesh_address, "127.0.0.1:50059");
 
     assert_eq!(
@@ -52,10 +52,10 @@ fn restored_single_node_keeps_its_data_in_the_next_epoch() {
 fn restore_keeps_the_revocations_of_both_releases() {
     let dir = tempfile::tempdir().unwrap();
     let store = store(dir.path(), 3, 2);
-    let revoked = |id: &str| (AccessId(id.into()), ListedToken { token: None, revoked: true });
+    let revoked = |id: &str| (AccessTokenId(id.into()), ListedToken { token: None, revoked: true });
     let saved = ["dropped", "new"].map(revoked).map(|(id, listed)| (id, Some(listed)));
     wait(store.save_tokens(saved.into()));
-    wait(store.save_tokens(vec![(AccessId("dropped".into()), None)]));
+    wait(store.save_tokens(vec![(AccessTokenId("dropped".into()), None)]));
     let backup_file = BackupFile::new(&backup_of(&store));
 
     let conn = rusqlite::Connection::open(&backup_file.options.file);

@@ -1,6 +1,6 @@
 //! Tests that the analysis gives true causes, using scripted observations.
 
-use a3_types::{Hlc, Version, Writer};
+use a3_types::{Hlc, Version, WriterId};
 
 use super::*;
 use crate::observation::*;
@@ -19,7 +19,7 @@ const GET: ClientRequest = ClientRequest {
 
 /// Returns the version of the key's nth conditional write.
 fn version(number: u32) -> Version {
-    Version { hlc: Hlc(1), writer: Writer(1), rmw: 2 * number }
+    Version { hlc: Hlc(1), writer: WriterId(1), rmw: 2 * number }
 }
 
 fn put(value: &str) -> ClientRequest<'_> {

@@ -12,7 +12,7 @@ use crate::Timeline;
 use crate::analysis::build_timeline;
 use crate::observation::{Observation, TimedObservation};
 
-/// Further observations are dropped, in case a node is stuck in a loop.
+/// Observations beyond this limit are dropped, in case a node is stuck in a loop.
 const OBSERVATIONS_MAX: usize = 100_000;
 
 /// Collects the observations of [`Recorder::in_memory`](super::Recorder::in_memory). It reads

@@ -343,7 +343,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::{Hlc, Writer};
+    use crate::{Hlc, WriterId};
 
     #[test]
     fn parts_of_a_span_cover_it_exactly() {
@@ -420,7 +420,7 @@ mod tests {
             hlcs in prop::collection::vec(any::<u64>(), 1..20),
             removed: u64,
         ) {
-            let of = |hlc: u64| HashSum::for_record(Token(hlc), &Version::plain(Hlc(hlc), Writer(1)), hlc);
+            let of = |hlc: u64| HashSum::for_record(Token(hlc), &Version::plain(Hlc(hlc), WriterId(1)), hlc);
             let forward: HashSum = hlcs.iter().copied().map(of).sum();
             let backward = hlcs.iter().rev().copied().map(of);
             let mut backward: HashSum = backward.chain([of(removed)]).sum();

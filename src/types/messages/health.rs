@@ -13,21 +13,21 @@ pub enum Degradation {
     DiskFrozen,
     DiskFull,
     /// The node can reach its peers, but they cannot reach it.
-    Unreached,
+    UnreachableFromPeers,
     /// The node replies slowly, which only its peers can detect.
     Slow,
     HintsFull,
-    FewDescriptors,
+    LowOnFileDescriptors,
 }
 
 impl Degradation {
     pub const ALL: [Self; 6] = [
         Self::DiskFrozen,
         Self::DiskFull,
-        Self::Unreached,
+        Self::UnreachableFromPeers,
         Self::Slow,
         Self::HintsFull,
-        Self::FewDescriptors,
+        Self::LowOnFileDescriptors,
     ];
 
     /// Returns the machine-readable name used in the REST API and in metrics.
@@ -35,10 +35,10 @@ impl Degradation {
         match self {
             Self::DiskFrozen => "disk-frozen",
             Self::DiskFull => "disk-full",
-            Self::Unreached => "unreached",
+            Self::UnreachableFromPeers => "unreached",
             Self::Slow => "slow",
             Self::HintsFull => "hints-full",
-            Self::FewDescriptors => "few-descriptors",
+            Self::LowOnFileDescriptors => "few-descriptors",
         }
     }
 
@@ -47,10 +47,10 @@ impl Degradation {
         match self {
             Self::DiskFrozen => format!("the disk of {node} does not finish its writes"),
             Self::DiskFull => format!("the disk of {node} is full"),
-            Self::Unreached => format!("the other nodes cannot reach {node}"),
+            Self::UnreachableFromPeers => format!("the other nodes cannot reach {node}"),
             Self::Slow => format!("{node} is slow"),
             Self::HintsFull => format!("{node} has no space for more hints"),
-            Self::FewDescriptors => format!("{node} is running out of open files"),
+            Self::LowOnFileDescriptors => format!("{node} is running out of open files"),
         }
     }
 
@@ -61,14 +61,14 @@ impl Degradation {
                 format!("check the disk on {node}. The node will resume automatically")
             }
             Self::DiskFull => format!("delete keys, or give {node} a larger disk"),
-            Self::Unreached => {
+            Self::UnreachableFromPeers => {
                 format!("check the firewall, ADVERTISE_ADDR and GRPC_PORT on {node}")
             }
             Self::Slow => format!("check the network and the load on {node}"),
             Self::HintsFull => {
                 format!("start the nodes that are down, or raise HINT_BYTES_MAX on {node}")
             }
-            Self::FewDescriptors => format!("raise the open-file limit on {node}"),
+            Self::LowOnFileDescriptors => format!("raise the open-file limit on {node}"),
         }
     }
 }
@@ -85,7 +85,7 @@ pub enum DiskFault {
 
 /// Health indicators of a node's store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Vitals {
+pub struct StorageHealth {
     /// Whether the store rejects values for lack of space.
     pub is_full: bool,
     /// Whether hint storage is full. Set when a hint is rejected, and cleared once enough space is
@@ -104,19 +104,19 @@ pub struct HealthReport {
     /// The problems that the node has detected in itself.
     pub sicknesses: Vec<Degradation>,
     /// The peers with a significant round-trip time, sorted by node number.
-    pub distances: Vec<PeerDistance>,
+    pub distances: Vec<PeerRoundTrip>,
 }
 
 /// The round-trip time to a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct PeerDistance {
+pub struct PeerRoundTrip {
     pub node: NodeNum,
     pub ms: u32,
     /// Whether the round trip takes much longer than expected.
     pub is_slow: bool,
 }
 
-impl PeerDistance {
+impl PeerRoundTrip {
     /// Whether one round-trip time exceeds another by more than load and jitter can explain.
     pub fn is_clearly_longer(ms: u32, than_ms: u32) -> bool {
         u64::from(ms) > u64::from(than_ms) * 3 / 2 + 20
@@ -124,17 +124,17 @@ impl PeerDistance {
 }
 
 impl HealthReport {
-    pub fn distance(&self, node: NodeNum) -> PeerDistance {
+    pub fn round_trip_to(&self, node: NodeNum) -> PeerRoundTrip {
         let found = self.distances.iter().find(|distance| distance.node == node);
-        found.copied().unwrap_or(PeerDistance { node, ms: 0, is_slow: false })
+        found.copied().unwrap_or(PeerRoundTrip { node, ms: 0, is_slow: false })
     }
 
     /// Whether the reports differ enough to change other nodes' decisions.
     pub fn differs_significantly(&self, other: &Self) -> bool {
         let is_worse = |a: &Self, b: &Self| {
             a.distances.iter().any(|now| {
-                let then = b.distance(now.node);
-                now.is_slow != then.is_slow || PeerDistance::is_clearly_longer(now.ms, then.ms)
+                let then = b.round_trip_to(now.node);
+                now.is_slow != then.is_slow || PeerRoundTrip::is_clearly_longer(now.ms, then.ms)
             })
         };
         self.sicknesses != other.sicknesses || is_worse(self, other) || is_worse(other, self)

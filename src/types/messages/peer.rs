@@ -10,11 +10,11 @@ use super::proposal::{Proposal, Verdict};
 use super::purge::{Floor, PurgeReply, PurgeStep};
 use super::register::{Register, ResultId, StoredResult};
 use super::scan::{ScanPage, ScanRequest};
-use crate::id::{Epoch, InstanceId, NodeNum, Writer};
+use crate::id::{Epoch, InstanceId, NodeNum, WriterId};
 use crate::key::{Key, Slot, Token};
 use crate::messages::health::HealthReport;
 use crate::record::Record;
-use crate::topology::features::Features;
+use crate::topology::features::FeatureLevel;
 use crate::topology::{Member, Topology, Vote};
 use crate::trace::{Trace, TraceStep};
 use crate::version::{Ballot, Hlc};
@@ -122,7 +122,7 @@ pub enum CompareDepth {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ChunkState {
     pub chunk: u8,
-    pub agreement: Agreement,
+    pub agreement: SyncStatus,
     /// When `agreement` last changed, in Unix milliseconds on the comparing node.
     pub since_ms: u64,
     /// The replicas were found to agree on all writes up to this time. It is 0 if they have not
@@ -132,7 +132,7 @@ pub struct ChunkState {
 
 /// Whether two replicas have the same records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Agreement {
+pub enum SyncStatus {
     Equal,
     Differs,
     /// The chunk has not been compared yet, or some of its hashes are being recomputed.
@@ -307,7 +307,7 @@ pub struct Announcement {
     pub cluster_size: u16,
     pub rf: u8,
     /// The feature level that the node supports.
-    pub features: Features,
+    pub features: FeatureLevel,
 }
 
 impl Announcement {
@@ -315,7 +315,7 @@ impl Announcement {
         (self.node, self.instance)
     }
 
-    pub fn to_member(&self, writer: Writer) -> Member {
+    pub fn to_member(&self, writer: WriterId) -> Member {
         Member {
             node: self.node,
             instance: self.instance,
@@ -384,7 +384,7 @@ pub struct NodeInfo {
     /// The node's release, such as `0.1.0`.
     pub program: String,
     /// The feature level that the node supports. Older releases drop this field when relaying.
-    pub features: Features,
+    pub features: FeatureLevel,
     pub epoch: Epoch,
     pub keys: u64,
     pub bytes: u64,

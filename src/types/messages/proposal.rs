@@ -60,11 +60,11 @@ pub enum Verdict {
     /// `expires_at_ms` is the current value's expiry time, and is omitted when answering a retry.
     Unfit { error: UpdateError, expires_at_ms: Option<u64> },
     /// The `Idempotency-Key` belongs to another request. Nothing was written.
-    KeyReused,
+    IdempotencyKeyReused,
     /// Other proposals preempted this one until its timeout. Nothing was or will be written.
     Conflict,
     /// The key has reached the highest possible version. Nothing was written.
-    Exhausted,
+    VersionsExhausted,
     /// No majority of home replicas could be reached. Nothing was written.
     Unavailable { required: usize, acked: Vec<NodeNum>, failed: Vec<(NodeNum, ReplyError)> },
     /// The write was proposed, but its result is unknown: it may have been written.

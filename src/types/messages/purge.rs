@@ -201,11 +201,11 @@ pub enum PurgeReply {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Writer;
+    use crate::WriterId;
 
     #[test]
     fn merged_floor_has_the_greater_of_each_part() {
-        let version = |n| Version::plain(Hlc(n), Writer(1));
+        let version = |n| Version::plain(Hlc(n), WriterId(1));
         let one =
             Floor { written: Hlc(5), version: version(2), ballot: Ballot::highest_at(Hlc(5)) };
         let other =
@@ -219,7 +219,10 @@ mod tests {
     #[test]
     fn seal_rejects_every_ballot_up_to_its_time() {
         let sealed = SlotFloor { sealed: Hlc(7), ..SlotFloor::default() };
-        assert_eq!(sealed.max_rejected_ballot(), Ballot { hlc: Hlc(7), writer: Writer(u32::MAX) });
+        assert_eq!(
+            sealed.max_rejected_ballot(),
+            Ballot { hlc: Hlc(7), writer: WriterId(u32::MAX) }
+        );
         assert_eq!(SlotFloor::default().max_rejected_ballot(), Ballot::default());
     }
 }

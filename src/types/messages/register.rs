@@ -58,8 +58,8 @@ pub struct Promise {
 pub struct FoundResults {
     /// The results stored for the requested idempotency keys.
     pub matches: Vec<IdempotencyRecord>,
-    /// Whether the register's older results ([`IdempotencyHistory::overflow`]) have all been copied
-    /// to this replica's `results` table.
+    /// Whether the register's older results ([`IdempotencyHistory::overflow_entries`]) have all
+    /// been copied to this replica's `results` table.
     pub has_overflow: bool,
     /// Whether the table has reached its limit.
     pub is_full: bool,
@@ -182,7 +182,7 @@ impl IdempotencyHistory {
 
     /// Returns all but the newest [`RECENT_RESULTS_MAX`] entries. These are waiting to be moved to
     /// the results table.
-    pub fn overflow(&self) -> &[IdempotencyRecord] {
+    pub fn overflow_entries(&self) -> &[IdempotencyRecord] {
         &self.0[..self.0.len().saturating_sub(RECENT_RESULTS_MAX)]
     }
 

@@ -154,7 +154,7 @@ pub enum Refusal {
     #[error("the disk has no more space for this prefix (PREFIX_DISK_MAX)")]
     PrefixFull,
     #[error("the node's database is no longer accepting writes")]
-    NotWriting,
+    WritesStopped,
     #[error("the node has no space for more hints (HINT_BYTES_MAX)")]
     HintsFull,
     #[error("the row is damaged")]

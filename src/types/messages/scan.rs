@@ -83,7 +83,7 @@ impl RecordInfo {
     }
 
     /// Whether the value is larger than 1 MiB and was left out of the scan's reply.
-    pub fn lacks_huge_value(&self) -> bool {
+    pub fn is_huge_value_omitted(&self) -> bool {
         self.value.is_none() && self.bytes >= HUGE_VALUE_BYTES_MIN as u64
     }
 

@@ -15,9 +15,9 @@ use serde::{Deserialize, Serialize};
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 #[serde(transparent)]
-pub struct Features(pub u32);
+pub struct FeatureLevel(pub u32);
 
-impl Features {
+impl FeatureLevel {
     /// The results of requests with an `Idempotency-Key` are kept for a fixed time.
     pub const TIMED_RESULT_RETENTION: Self = Self(1);
     /// Members exchange reports that let them detect a rolled-back disk or a missed purge.
@@ -45,7 +45,7 @@ impl Features {
     }
 }
 
-impl fmt::Display for Features {
+impl fmt::Display for FeatureLevel {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)
     }

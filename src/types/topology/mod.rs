@@ -18,12 +18,12 @@ use std::ops::RangeInclusive;
 
 use serde::{Deserialize, Serialize};
 
-use super::id::{ClusterId, Epoch, InstanceId, NodeNum, Writer};
+use super::id::{ClusterId, Epoch, InstanceId, NodeNum, WriterId};
 use super::key::Slot;
 use super::limits::{
     ADDRESS_BYTES_MAX, MEMBERS_MAX, REPLICATION_FACTOR_MAX, WEIGHT_MAX, ZONE_BYTES_MAX,
 };
-use super::topology::features::Features;
+use super::topology::features::FeatureLevel;
 use super::version::{Ballot, Hlc, Version};
 
 /// A node as the topology lists it.
@@ -31,7 +31,7 @@ use super::version::{Ballot, Hlc, Version};
 pub struct Member {
     pub node: NodeNum,
     pub instance: InstanceId,
-    pub writer: Writer,
+    pub writer: WriterId,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub zone: Option<String>,
     pub weight: u32,
@@ -51,15 +51,15 @@ pub struct Topology {
     /// The home replicas of each slot, in order of preference.
     pub ring: Vec<Vec<NodeNum>>,
     /// The next writer number to assign, which is greater than all earlier ones.
-    pub next_writer: Writer,
+    pub next_writer: WriterId,
     /// The pending topology change. Until it completes, quorums also include the previous home
     /// replicas.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub moving: Option<PendingChange>,
     /// The features that nodes may use. Every member supports them.
-    #[serde(default, skip_serializing_if = "Features::is_default")]
-    pub features: Features,
-    /// The most recent data loss of each affected slot, in chronological order.
+    #[serde(default, skip_serializing_if = "FeatureLevel::is_default")]
+    pub features: FeatureLevel,
+    /// The most recent data loss for each affected slot, in chronological order.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub data_losses: Vec<DataLoss>,
 }
@@ -209,7 +209,7 @@ impl Topology {
 
     /// Returns the member that is leaving or joining. It must never hold the only copy of any data,
     /// because completing or aborting the change removes it.
-    pub fn transient_member(&self) -> Option<NodeNum> {
+    pub fn joining_or_leaving_member(&self) -> Option<NodeNum> {
         self.leaving_member().or(self.joining_member())
     }
 
@@ -236,7 +236,7 @@ impl Topology {
     /// Records that these slots may have lost writes up to `now`. Does nothing until all members
     /// support such records.
     pub fn record_loss(&mut self, slots: BTreeSet<Slot>, now: Hlc) {
-        if slots.is_empty() || self.features < Features::DATA_LOSSES {
+        if slots.is_empty() || self.features < FeatureLevel::DATA_LOSSES {
             return;
         }
 
@@ -281,7 +281,7 @@ impl Topology {
                 "replication factor {rf} is not between 1 and {REPLICATION_FACTOR_MAX}"
             ));
         }
-        if self.features > Features::SUPPORTED {
+        if self.features > FeatureLevel::SUPPORTED {
             let level = self.features;
             return invalid(format!("the cluster uses feature level {level}; upgrade this node"));
         }

@@ -151,7 +151,7 @@ impl Edit {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Addition, Key, Version, Writer};
+    use crate::{Addition, Key, Version, WriterId};
 
     #[test]
     fn ttl_has_limits_and_counts_from_the_write() {
@@ -174,7 +174,7 @@ mod tests {
             content_type: content_type.clone(),
             expires_at_ms: Some(7),
         };
-        let version = Version::plain(Hlc(1), Writer(1));
+        let version = Version::plain(Hlc(1), WriterId(1));
         let record = |content| Record::new(&Key::new("k").unwrap(), version, Hlc(1), content);
         let touched = |ttl, live: Option<Content>| {
             Edit::Touch { ttl: Ttl::from_ms(ttl) }

@@ -25,7 +25,9 @@ use a3_ports::{
 };
 use a3_storage::{Engine, SyncMode};
 use a3_timeline::recording::Recorder;
-use a3_types::{Floor, Identity, InstanceId, Key, NodeNum, Record, Slot, Token, Topology, Vitals};
+use a3_types::{
+    Floor, Identity, InstanceId, Key, NodeNum, Record, Slot, StorageHealth, Token, Topology,
+};
 use futures_util::FutureExt;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
@@ -330,13 +332,13 @@ impl DiskAccess for SimStore {
         async move { receiver.await.unwrap_or(Err(StoreError::Closing)) }.boxed()
     }
 
-    fn vitals(&self) -> Vitals {
+    fn vitals(&self) -> StorageHealth {
         let Freeze { thaws_at, blocked_since } = *self.disk.frozen.lock();
         let commit_delay = match blocked_since {
             Some(since) if thaws_at > Some(Instant::now()) => since.elapsed(),
             _ => Duration::ZERO,
         };
-        Vitals { is_full: self.disk.is_full(), commit_delay, ..Vitals::default() }
+        StorageHealth { is_full: self.disk.is_full(), commit_delay, ..StorageHealth::default() }
     }
 
     fn on_stored(&self, key: &Key, record: &Record) {

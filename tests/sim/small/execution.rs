@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 use std::time::Duration;
 
-use a3_protocol::faults::FaultName;
+use a3_protocol::faults::FaultDescription;
 use a3_timeline::recording::{ActiveFault, MemoryRecording, Moment};
 use a3_types::{Key, Level, NodeNum, TokenSeed};
 use futures_util::future::{join, join_all};
@@ -143,13 +143,13 @@ impl Execution<'_> {
                 Fault::Message(message, fate) => script.rules.push((message, fate)),
                 Fault::Cut(node, other) => {
                     script.cuts.push((Socket::of(node), Socket::of(other)));
-                    let label = FaultName::Cut(node, vec![other]).to_string();
+                    let label = FaultDescription::Cut(node, vec![other]).to_string();
                     let text = format!("{node} is cut off from {other}");
                     self.show(fault, ActiveFault { node, label, text });
                 }
                 Fault::Clock { node, offset_ms } => {
                     self.machine(node).clock.step(offset_ms);
-                    let label = FaultName::Clock(node, offset_ms).to_string();
+                    let label = FaultDescription::Clock(node, offset_ms).to_string();
                     let direction = if offset_ms < 0 { "behind" } else { "ahead" };
                     let text =
                         format!("{node}'s clock is {} s {direction}", offset_ms.abs() / 1_000);

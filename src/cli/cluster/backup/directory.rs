@@ -122,7 +122,7 @@ pub(super) fn part_name(number: usize) -> String {
 }
 
 /// Returns a directory's name if it is a timestamp in the format of [`Manifest::directory_name`].
-pub(super) fn timestamp_name(path: &Path) -> Option<&str> {
+pub(super) fn timestamped_dir_name(path: &Path) -> Option<&str> {
     let name = path.file_name()?.to_str()?;
     let pattern = name.replace(|c: char| c.is_ascii_digit(), "0");
     (pattern == "00000000T000000000Z").then_some(name)
@@ -167,7 +167,8 @@ impl ClusterBackup {
         let file = path.join(MANIFEST_FILE);
         let manifest_error = |reason: String| CliError::for_path(&file, reason);
         if !file.try_exists().map_err(|e| manifest_error(e.to_string()))? {
-            let is_backup = timestamp_name(path).is_some() || path.join(part_name(1)).exists();
+            let is_backup =
+                timestamped_dir_name(path).is_some() || path.join(part_name(1)).exists();
             let reason = "the file is missing, so this backup cannot be verified; a3 import can \
                           still read its .ndjson files";
             return if is_backup { Err(manifest_error(reason.into())) } else { Ok(None) };
@@ -182,7 +183,7 @@ impl ClusterBackup {
                 "this backup was written by a newer a3; upgrade to read it".into(),
             ));
         }
-        if timestamp_name(path).is_some_and(|name| name != manifest.directory_name()) {
+        if timestamped_dir_name(path).is_some_and(|name| name != manifest.directory_name()) {
             return Err(manifest_error("the start time does not match the directory name".into()));
         }
 

@@ -38,7 +38,7 @@ use crate::cli::output::{self, Output};
 use crate::rest::cluster::{ClusterBody, HealthBody};
 
 /// How long a node may take to copy and verify its database before it starts to respond.
-const START_TIMEOUT: Duration = Duration::from_secs(3600);
+const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(3600);
 /// How long to wait for more data while downloading a backup.
 const FRAME_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long to keep retrying a failed step of a cluster backup or restore.
@@ -48,7 +48,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// enough for a member to restart.
 const MISSING_SLOTS_TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum size of an error response body, in bytes.
-const PROBLEM_BYTES_MAX: usize = 64 * 1024;
+const ERROR_BODY_BYTES_MAX: usize = 64 * 1024;
 
 /// Back up a running cluster to a directory, or one node to a file.
 ///
@@ -110,12 +110,12 @@ impl Backup {
         let requested_file = self.file.as_deref().map(PartFile::create).transpose()?;
 
         let request = send_streaming(Method::POST, host, "/backup", HeaderMap::new(), empty_body());
-        let response = timeout(START_TIMEOUT, request)
+        let response = timeout(FIRST_BYTE_TIMEOUT, request)
             .await
             .map_err(|_| CliError::Unavailable(format!("{host}: no response within an hour")))??;
         let status = response.status();
         if !status.is_success() {
-            let body = Limited::new(response.into_body(), PROBLEM_BYTES_MAX).collect().await;
+            let body = Limited::new(response.into_body(), ERROR_BODY_BYTES_MAX).collect().await;
             let body = body.map(|body| body.to_bytes()).unwrap_or_default();
             return Err(CliError::from_response(status.as_u16(), &body));
         }
@@ -147,7 +147,7 @@ async fn with_retries<T>(
             return result;
         }
 
-        host.set_in_use(None);
+        host.set_current_address(None);
         sleep(RETRY_INTERVAL).await;
     }
 }

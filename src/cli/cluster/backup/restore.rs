@@ -20,7 +20,7 @@ use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::compare::{Comparison, Difference, Differences, Prefixes};
-use super::directory::{ClusterBackup, latest_complete, timestamp_name};
+use super::directory::{ClusterBackup, latest_complete, timestamped_dir_name};
 use super::restore_report::RestoreReport;
 use super::verify::DamagedFiles;
 use super::{
@@ -461,7 +461,7 @@ fn choose_backup(
 
     // If the latest backup is unreadable, fail instead of silently restoring an older one.
     let name = chosen.as_ref().map(|backup| backup.manifest.directory_name()).unwrap_or_default();
-    let may_be_newer = |path: &Path| timestamp_name(path).is_none_or(|other| *other > *name);
+    let may_be_newer = |path: &Path| timestamped_dir_name(path).is_none_or(|other| *other > *name);
     if let Some((_, error)) = unreadable.iter().find(|(path, _)| may_be_newer(path)) {
         let other =
             chosen.map(|backup| format!(", such as {}", backup.path.display())).unwrap_or_default();

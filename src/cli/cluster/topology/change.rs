@@ -82,7 +82,7 @@ pub(super) async fn wait_until_finished(
     requested: Option<&RequestedChange>,
 ) -> Result<Value, CliError> {
     let since = from_json::<ChangeBody>(started)?.since;
-    let mut nodes = NodeCandidates { client, hosts: vec![host.clone()], cluster_id: None };
+    let mut nodes = ChangePoller { client, hosts: vec![host.clone()], cluster_id: None };
     let mut change = started.clone();
     let mut inferred = None;
     let mut failed_polls = 0;
@@ -133,14 +133,14 @@ fn add_outcome(
 }
 
 /// The nodes that can be polled, starting with the one that responded most recently.
-struct NodeCandidates<'a> {
+struct ChangePoller<'a> {
     client: &'a Client,
     hosts: Vec<Host>,
     /// The cluster of the first node that responded.
     cluster_id: Option<String>,
 }
 
-impl NodeCandidates<'_> {
+impl ChangePoller<'_> {
     /// Fetches the change in progress, if any, and the cluster state from the first node that
     /// responds.
     async fn fetch_change_from_any(&mut self) -> Result<(Option<Value>, ClusterBody), CliError> {

@@ -58,7 +58,7 @@ struct Increment {
     count: u64,
     read_version: Option<Version>,
     /// When the read began and ended. The write starts immediately afterward.
-    read_ms: Range<u64>,
+    read_span_ms: Range<u64>,
     /// When the write finished, or `None` while it is in progress.
     written_ms: Option<u64>,
     acked_version: Option<Version>,
@@ -128,7 +128,7 @@ impl CounterChecker {
             parent,
             count,
             read_version: version,
-            read_ms: attempt.begin_ms..now_ms,
+            read_span_ms: attempt.begin_ms..now_ms,
             written_ms: None,
             acked_version: None,
         });
@@ -138,7 +138,7 @@ impl CounterChecker {
             && version < Some(newer)
         {
             self.totals.stale_reads += 1;
-            self.second_counts_at(now_ms).stale_reads += 1;
+            self.counts_for_second(now_ms).stale_reads += 1;
             self.totals.last_stale_read = vec![
                 self.increments[missed].write_operation(),
                 self.increments[id].read_operation(),
@@ -164,12 +164,12 @@ impl CounterChecker {
                 self.newest_observed = self.newest_observed.max(Some((version, Some(id))));
                 self.newest_acknowledged = self.newest_acknowledged.max(Some((version, id)));
                 self.totals.acknowledged_increments += 1;
-                self.second_counts_at(now_ms).completed_requests += 1;
+                self.counts_for_second(now_ms).completed_requests += 1;
                 return;
             }
             IncrementOutcome::ConditionFailed => {
                 self.totals.conflicts += 1;
-                self.second_counts_at(now_ms).completed_requests += 1;
+                self.counts_for_second(now_ms).completed_requests += 1;
                 return;
             }
             IncrementOutcome::NotApplied(reason) => (reason, "nothing was written"),
@@ -205,17 +205,17 @@ impl CounterChecker {
 
         self.returned_values.extend(sum);
         self.totals.acknowledged_increments += 1;
-        self.second_counts_at(now_ms).completed_requests += 1;
+        self.counts_for_second(now_ms).completed_requests += 1;
     }
 
     fn record_refusal(&mut self, operation: CounterOperation) {
         self.totals.failed_requests += 1;
         *self.rejections_by_node.entry(operation.node).or_default() += 1;
-        self.second_counts_at(operation.end_ms).rejected_requests += 1;
+        self.counts_for_second(operation.end_ms).rejected_requests += 1;
         self.totals.last_failure = vec![operation];
     }
 
-    fn second_counts_at(&mut self, now_ms: u64) -> &mut PerSecondCounts {
+    fn counts_for_second(&mut self, now_ms: u64) -> &mut PerSecondCounts {
         let second = (now_ms / 1000) as usize;
         if self.counts_by_second.len() <= second {
             self.counts_by_second.resize(second + 1, PerSecondCounts::default());
@@ -292,8 +292,8 @@ impl Increment {
             kind: CounterOperationKind::Read,
             value: Some(self.count - 1),
             version: self.read_version.map(|version| version.to_string()),
-            begin_ms: self.read_ms.start,
-            end_ms: self.read_ms.end,
+            begin_ms: self.read_span_ms.start,
+            end_ms: self.read_span_ms.end,
             text: format!("n{} reads {}", self.node, self.count - 1),
         }
     }
@@ -305,8 +305,8 @@ impl Increment {
             kind: CounterOperationKind::Write,
             value: Some(self.count),
             version: self.acked_version.map(|version| version.to_string()),
-            begin_ms: self.read_ms.end,
-            end_ms: self.written_ms.unwrap_or(self.read_ms.end),
+            begin_ms: self.read_span_ms.end,
+            end_ms: self.written_ms.unwrap_or(self.read_span_ms.end),
             text: format!("n{} writes {}{suffix}", self.node, self.count),
         }
     }
@@ -320,12 +320,12 @@ fn parse_increment_id(value: &[u8]) -> Option<usize> {
 
 #[cfg(test)]
 mod tests {
-    use a3_types::{Hlc, Writer};
+    use a3_types::{Hlc, WriterId};
 
     use super::*;
 
     fn version(hlc: u64) -> Version {
-        Version::plain(Hlc(hlc), Writer(1))
+        Version::plain(Hlc(hlc), WriterId(1))
     }
 
     #[test]

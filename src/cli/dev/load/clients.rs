@@ -26,7 +26,7 @@ use crate::rest::states::WriteOutcome;
 
 /// How long a client keeps waiting after the request timeout. This is short, so that a paused node
 /// shows up quickly in the statistics.
-const GRACE_PERIOD: Duration = Duration::from_millis(300);
+const TIMEOUT_MARGIN: Duration = Duration::from_millis(300);
 
 /// The counters for one strategy, which the clients increment in round-robin order.
 #[derive(Debug)]
@@ -193,7 +193,7 @@ impl SharedCounter {
         body: Bytes,
     ) -> Result<RestResponse, CliError> {
         headers.insert(USER_AGENT, HeaderValue::from_static(DEV_USER_AGENT));
-        timeout(self.timeout + GRACE_PERIOD, client.send(method, host, &self.path, headers, body))
+        timeout(self.timeout + TIMEOUT_MARGIN, client.send(method, host, &self.path, headers, body))
             .await
             .unwrap_or_else(|_| Err(CliError::Unanswered("the request timed out".into())))
     }

@@ -27,9 +27,9 @@ const COUNTERS_MAX: usize = 9;
 const PACE_LIMITS: RangeInclusive<Duration> = Duration::from_millis(200)..=Duration::from_secs(10);
 /// The default interval, as a multiple of a plain write's latency. A conditional write takes much
 /// longer, because it needs several disk syncs and contends with other clients.
-const INTERVAL_FACTOR: u32 = 10;
+const INTERVAL_TO_LATENCY_RATIO: u32 = 10;
 /// The default timeout, as a multiple of the default interval.
-const TIMEOUT_FACTOR: u32 = 5;
+const TIMEOUT_TO_INTERVAL_RATIO: u32 = 5;
 /// How many writes are sent to measure latency. The fastest one is used, because the first write
 /// also has to open connections.
 const CALIBRATION_WRITES: usize = 3;
@@ -74,10 +74,10 @@ impl PaceOverrides {
     /// Fills in the unspecified settings, based on the latency of a plain write.
     fn resolve(self, write_latency: Duration) -> LoadPace {
         let clamp = |time: Duration| time.clamp(*PACE_LIMITS.start(), *PACE_LIMITS.end());
-        let interval = clamp(write_latency * INTERVAL_FACTOR);
+        let interval = clamp(write_latency * INTERVAL_TO_LATENCY_RATIO);
         LoadPace {
             interval: self.interval.unwrap_or(interval),
-            timeout: self.timeout.unwrap_or(clamp(interval * TIMEOUT_FACTOR)),
+            timeout: self.timeout.unwrap_or(clamp(interval * TIMEOUT_TO_INTERVAL_RATIO)),
         }
     }
 }

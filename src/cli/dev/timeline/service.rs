@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use a3_ports::{Clock as _, Spawn};
-use a3_protocol::faults::FaultName;
+use a3_protocol::faults::FaultDescription;
 use a3_timeline::recording::{ActiveFault, Collector, Moment};
 use a3_timeline::{Story, Timeline, draw, draw_story};
 use a3_types::{Key, Level, NodeNum, Ttl, Version};
@@ -90,7 +90,7 @@ pub(in crate::cli::dev) fn recent_keys(collector: &Collector) -> Vec<RecentKeyRo
 
 /// Returns the faults that timelines should show, including paused and dead nodes.
 pub(in crate::cli::dev) fn active_faults(state: &DevState) -> Vec<ActiveFault> {
-    let mut faults: Vec<_> = state.faults.names().into_iter().map(injected_fault).collect();
+    let mut faults: Vec<_> = state.faults.descriptions().into_iter().map(injected_fault).collect();
 
     for row in &state.nodes {
         let is_down = row.pid.is_none() && !row.has_left;
@@ -105,16 +105,16 @@ pub(in crate::cli::dev) fn active_faults(state: &DevState) -> Vec<ActiveFault> {
 }
 
 /// Describes a fault in the same words as the command that injected it.
-fn injected_fault(name: FaultName<NodeNum>) -> ActiveFault {
+fn injected_fault(name: FaultDescription<NodeNum>) -> ActiveFault {
     let label = name.to_string();
     let (node, request) = match name {
-        FaultName::Cut(node, others) | FaultName::CutOneWay(node, others) => {
+        FaultDescription::Cut(node, others) | FaultDescription::CutOneWay(node, others) => {
             let from = others.iter().map(|other| other.0).collect();
             (node, ControlRequest::Cut { node: node.0, from })
         }
-        FaultName::Slow(node, ms) => (node, ControlRequest::Slow { node: node.0, ms }),
-        FaultName::Clock(node, ms) => (node, ControlRequest::Clock { node: node.0, ms }),
-        FaultName::Disk(node, fault) => {
+        FaultDescription::Slow(node, ms) => (node, ControlRequest::Slow { node: node.0, ms }),
+        FaultDescription::Clock(node, ms) => (node, ControlRequest::Clock { node: node.0, ms }),
+        FaultDescription::Disk(node, fault) => {
             (node, ControlRequest::Disk { node: node.0, fault: Some(fault) })
         }
     };

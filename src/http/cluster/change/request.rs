@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use a3_protocol::topology::change::TopologyRequest;
 use a3_types::limits::{MEMBERS_MAX, REPLICATION_FACTOR_MAX, WEIGHT_MAX, ZONE_BYTES_MAX};
-use a3_types::{Announcement, Epoch, Features, InstanceId, NodeNum};
+use a3_types::{Announcement, Epoch, FeatureLevel, InstanceId, NodeNum};
 use serde_json::Value;
 use uuid::Uuid;
 
@@ -176,7 +176,7 @@ impl JsonFields {
             http_address: String::new(),
             cluster_size: 1,
             rf: 1,
-            features: Features::SUPPORTED,
+            features: FeatureLevel::SUPPORTED,
         }))
     }
 }

@@ -241,14 +241,15 @@ fn missing_header_error(lines: &[(u64, &[u8])], key_columns: Option<&KeyColumns>
         return bad_header("missing; the body is blank".to_owned());
     };
 
-    let cells = guess_cells(line);
+    let cells = split_with_best_separator(line);
     let actual = format!("line {number} is {:?}", excerpt(&String::from_utf8_lossy(line)));
     if let Some(name) = key_columns.and_then(|key_columns| key_columns.missing_from(&cells)) {
         let reason = format!("column not found; {actual}");
         return Problem::bad_fields(vec![BadParameter { name: excerpt(name), reason }]);
     }
 
-    let next_row = lines.next().map(|(_, line)| guess_cells(line)).unwrap_or_default();
+    let next_row =
+        lines.next().map(|(_, line)| split_with_best_separator(line)).unwrap_or_default();
     if is_group_heading(&cells, &next_row) {
         return bad_header(format!(
             "column not found; {actual}, which has missing or duplicate column names. \
@@ -266,7 +267,7 @@ fn missing_header_error(lines: &[(u64, &[u8])], key_columns: Option<&KeyColumns>
 }
 
 /// Splits a line at whichever separator yields the most cells.
-fn guess_cells(line: &[u8]) -> Vec<String> {
+fn split_with_best_separator(line: &[u8]) -> Vec<String> {
     let candidates = SEPARATORS.iter().map(|separator| split_cells(line, *separator));
     candidates.max_by_key(Vec::len).unwrap_or_default()
 }

@@ -35,7 +35,7 @@ const OPTIONAL_COLUMNS: [&str; 4] = ["content_type", "expires_at_ms", "ttl", "de
 /// Initial size of the buffer for a row's cells, in bytes.
 const INITIAL_ROW_BYTES: usize = 4096;
 
-pub(super) struct CsvRows {
+pub(super) struct CsvRowReader {
     reader: Reader,
     input: Bytes,
     line_bytes_max: usize,
@@ -67,7 +67,7 @@ struct CsvRow {
     backslash_escapes: BackslashEscapes,
 }
 
-impl CsvRows {
+impl CsvRowReader {
     /// Creates a parser. `start` is the part of the body from which `layout` was detected,
     /// including the header.
     pub(super) fn new(layout: CsvLayout, start: Bytes, line_bytes_max: usize) -> Self {

@@ -10,10 +10,10 @@ fn parse_rows(body: &[u8], chunk: usize, line_bytes_max: usize) -> Result<Parsed
     let layout = CsvLayout::detect(body, true, None).map_err(|problem| problem.code())?.unwrap();
     let (header, body) = body.split_at(layout.header_bytes);
     let header = Bytes::copy_from_slice(header);
-    let mut rows = CsvRows::new(layout, header, line_bytes_max);
+    let mut rows = CsvRowReader::new(layout, header, line_bytes_max);
 
     let mut parsed = Vec::new();
-    let mut take = |rows: &mut CsvRows, at_eof| {
+    let mut take = |rows: &mut CsvRowReader, at_eof| {
         while let Some((number, row)) = rows.next_row(at_eof) {
             parsed.push((
                 number,
@@ -34,7 +34,7 @@ fn parse_rows(body: &[u8], chunk: usize, line_bytes_max: usize) -> Result<Parsed
 /// Returns the fields of the first row.
 fn first_row(body: &[u8]) -> Result<LineFields, LineError> {
     let layout = CsvLayout::detect(body, true, None).unwrap().unwrap();
-    CsvRows::new(layout, Bytes::copy_from_slice(body), 1000).next_row(true).unwrap().1
+    CsvRowReader::new(layout, Bytes::copy_from_slice(body), 1000).next_row(true).unwrap().1
 }
 
 fn cells(cells: [&str; 3]) -> Result<[Option<String>; 3], String> {

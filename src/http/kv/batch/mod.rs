@@ -33,7 +33,7 @@ use crate::http::request::parameter::{LEVEL, TIMEOUT, TIMEOUT_MAX};
 use crate::http::request::query::parameters;
 use crate::http::request::sender::TokenHolder;
 use crate::http::request::shares::Requester;
-use crate::http::response::budget::{ResponseMemory, document_bytes, serialize_json};
+use crate::http::response::budget::{ResponseMemory, estimated_json_bytes, serialize_json};
 use crate::http::server::access::PartlyForbiddenBatch;
 use crate::http::{Api, ApiState};
 use crate::rest::records::BatchBody;
@@ -130,7 +130,7 @@ async fn batch(State(api): Api, request: Request) -> Result<Response, Problem> {
         recording.end_in_batch(result);
     }
 
-    let estimated_bytes = memory.lock().bytes + items.len() * document_bytes(b"");
+    let estimated_bytes = memory.lock().bytes + items.len() * estimated_json_bytes(b"");
     let body = serialize_json(&BatchBody::from_results(&items, &results), estimated_bytes);
     let body = api.response_budget.force_reserve(&client, body.len()).attach_to_bytes(body.into());
     Ok(batch_response(&api, &items, body))
@@ -178,13 +178,13 @@ fn parse_batch(body: &[u8]) -> Result<Vec<Value>, Problem> {
         });
     let mut operations = fields.finish(operations)?;
 
-    keep_patches_exact(&mut operations, body);
+    restore_raw_merge_patches(&mut operations, body);
     Ok(operations)
 }
 
 /// Restores the original JSON text of each merge patch that was sent as an object. Parsing a patch
 /// into a `Value` may have rounded the numbers in it.
-fn keep_patches_exact(operations: &mut [Value], body: &[u8]) {
+fn restore_raw_merge_patches(operations: &mut [Value], body: &[u8]) {
     let has_patch =
         |operation: &Value| operation["op"] == "merge" && operation["value"].is_object();
     if !operations.iter().any(has_patch) {

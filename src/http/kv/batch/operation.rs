@@ -11,8 +11,8 @@ use tokio::time::Instant;
 use utoipa::openapi::schema::SchemaType;
 use utoipa::openapi::{ObjectBuilder, Schema, Type};
 
+use crate::http::kv::edit_for_put;
 use crate::http::kv::patch::{parse_addition, parse_merge};
-use crate::http::kv::put_edit;
 use crate::http::kv::write::WriteRequest;
 use crate::http::kv::write_kind::WriteKind;
 use crate::http::problem::{Code, Problem};
@@ -21,7 +21,7 @@ use crate::http::request::conditions::{ReadConditions, WriteConditions, idempote
 use crate::http::request::json::JsonFields;
 use crate::http::request::key::parse_key;
 use crate::http::request::parameter::{
-    BASE64, LEVEL, NEW_TTL, PUT_TTL, PutTtl, REGISTER_LEVEL, VALUE_TYPE,
+    BASE64, LEVEL, PAXOS_WRITE_LEVEL, PUT_TTL, PutTtl, TTL_OR_NONE, VALUE_TYPE,
 };
 
 /// The defaults for operations without their own settings.
@@ -113,7 +113,7 @@ fn parse_put(
 
     parse_write(fields, key, &Method::PUT, reads_value, defaults, |key| {
         defaults.body_budget.check_value(key, &bytes)?;
-        Ok(put_edit(bytes, content_type, ttl))
+        Ok(edit_for_put(bytes, content_type, ttl))
     })
 }
 
@@ -131,7 +131,7 @@ fn parse_touch(
     defaults: &OperationDefaults<'_>,
 ) -> Result<ParsedOperation, Problem> {
     let key = fields.take_key();
-    let ttl = fields.take_parameter("ttl", &NEW_TTL);
+    let ttl = fields.take_parameter("ttl", &TTL_OR_NONE);
     if ttl.is_none() {
         fields.add_error("ttl", "missing");
     }
@@ -169,7 +169,7 @@ fn parse_update(
     defaults: &OperationDefaults<'_>,
     update: impl FnOnce(&Key) -> Result<Update, Problem>,
 ) -> Result<ParsedOperation, Problem> {
-    let ttl = fields.take_parameter("ttl", &NEW_TTL);
+    let ttl = fields.take_parameter("ttl", &TTL_OR_NONE);
     parse_write(fields, key, &Method::PATCH, true, defaults, |key| {
         Ok((Edit::Update { update: update(key)?, ttl: ttl.flatten() }, ttl.is_some()))
     })
@@ -188,8 +188,8 @@ fn parse_write(
 ) -> Result<ParsedOperation, Problem> {
     let headers = fields.take_write_condition_headers();
     let uses_register = reads_value || !headers.is_empty();
-    let requested_level =
-        fields.take_parameter("consistency", if uses_register { &REGISTER_LEVEL } else { &LEVEL });
+    let requested_level = fields
+        .take_parameter("consistency", if uses_register { &PAXOS_WRITE_LEVEL } else { &LEVEL });
     let key = fields.finish(key)??;
     let conditions = WriteConditions::from_headers(&headers)?;
 

@@ -17,9 +17,9 @@ use crate::http::server::guard::ConnectionActivity;
 
 /// How long a connection must be idle before it can be evicted. One that was used more recently may
 /// be about to send another request.
-const IDLE_TIME_MIN: Duration = Duration::from_secs(1);
+const IDLE_TIME_BEFORE_EVICTION: Duration = Duration::from_secs(1);
 
-pub(super) struct Admission {
+pub(super) struct ConnectionAdmission {
     limit: Arc<SharedLimit>,
     open_connections: Mutex<OpenConnections>,
     connections_gauge: Gauge,
@@ -32,7 +32,7 @@ struct OpenConnections {
     next_number: u64,
 }
 
-impl Admission {
+impl ConnectionAdmission {
     pub(super) fn new(connections_max: usize, connections_gauge: Gauge) -> Arc<Self> {
         Arc::new(Self {
             limit: SharedLimit::new(connections_max),
@@ -65,7 +65,7 @@ impl Admission {
         self.connections_gauge.increment(1.0);
 
         Some(ConnectionPermit {
-            traffic,
+            activity: traffic,
             close_signal: close,
             admission: Arc::clone(self),
             connection_number,
@@ -81,8 +81,8 @@ impl OpenConnections {
         let mut idle = self
             .by_number
             .iter()
-            .filter(|(_, (traffic, _))| traffic.idle_time(now) >= IDLE_TIME_MIN);
-        let anonymous = idle.clone().find(|(_, (traffic, _))| !traffic.had_token());
+            .filter(|(_, (traffic, _))| traffic.idle_time(now) >= IDLE_TIME_BEFORE_EVICTION);
+        let anonymous = idle.clone().find(|(_, (traffic, _))| !traffic.was_authenticated());
         let Some((&number, (_, close))) = anonymous.or_else(|| idle.next()) else { return false };
 
         close.cancel();
@@ -93,10 +93,10 @@ impl OpenConnections {
 
 /// A guard that counts one connection toward the connection limit.
 pub(super) struct ConnectionPermit {
-    pub(super) traffic: Arc<ConnectionActivity>,
+    pub(super) activity: Arc<ConnectionActivity>,
     /// Canceled to tell the connection to close, for example when it is evicted.
     pub(super) close_signal: CancellationToken,
-    admission: Arc<Admission>,
+    admission: Arc<ConnectionAdmission>,
     connection_number: u64,
     _share: Share,
 }

@@ -34,7 +34,7 @@ type ResponsePiece = Option<Result<Bytes, axum::Error>>;
 
 /// The state that is shared by all of a server's HTTP/2 streams.
 #[derive(Clone, Debug)]
-pub(super) struct StreamRules {
+pub(super) struct Http2StreamContext {
     pub(super) tasks: ConnectionTasks,
     pub(super) write_timeout: Duration,
     /// Counts the streams that exceeded the write timeout.
@@ -43,18 +43,18 @@ pub(super) struct StreamRules {
 
 /// What must be remembered about an HTTP/2 request until its response is ready.
 pub(super) struct GuardedRequest {
-    rules: StreamRules,
+    stream_context: Http2StreamContext,
     is_head: bool,
     unread_body: oneshot::Receiver<Body>,
 }
 
-impl StreamRules {
+impl Http2StreamContext {
     pub(super) fn guard_request(&self, request: &mut Request<Body>) -> GuardedRequest {
         let (sender, unread_body) = oneshot::channel();
         let body = std::mem::take(request.body_mut());
         *request.body_mut() = Body::new(ReclaimableBody { body, return_to: Some(sender) });
         GuardedRequest {
-            rules: self.clone(),
+            stream_context: self.clone(),
             is_head: request.method() == Method::HEAD,
             unread_body,
         }
@@ -109,7 +109,7 @@ impl StreamRules {
 impl GuardedRequest {
     pub(super) fn finish(mut self, response: Response<Body>) -> Response<Body> {
         if let Ok(unread_body) = self.unread_body.try_recv() {
-            self.rules.tasks.execute(async {
+            self.stream_context.tasks.execute(async {
                 timeout(LINGER_TIMEOUT, discard_body(unread_body)).await.unwrap_or(())
             });
         }
@@ -117,7 +117,7 @@ impl GuardedRequest {
         response.map(|body| match body.size_hint().exact() {
             _ if self.is_head => Body::empty(),
             Some(_) => body,
-            None => self.rules.with_write_timeout(body),
+            None => self.stream_context.with_write_timeout(body),
         })
     }
 }

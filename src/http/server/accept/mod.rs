@@ -39,13 +39,13 @@ use tokio_util::either::Either;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::guard::{ActiveRequest, ConnectionActivity, ConnectionDeadlines, GuardedStream};
+use super::guard::{ActiveRequest, ConnectionActivity, ConnectionTimeouts, GuardedStream};
 use super::middleware::{AuthenticatedResponse, ConflictingLengths, MissingTls, is_health_check};
 use crate::http::options::{HEADERS_BYTES_MAX, Options, URI_BYTES_MAX};
 use crate::http::request::sender::ConnectionAddresses;
 use crate::security::{RestTls, TlsStream, begins_with_tls};
-use admission::{Admission, ConnectionPermit};
-use http2::{GuardedRequest, StreamRules};
+use admission::{ConnectionAdmission, ConnectionPermit};
+use http2::{GuardedRequest, Http2StreamContext};
 
 /// The size of hyper's buffer for the request line and headers. It is larger than our own limits,
 /// so that most oversized requests get a problem document rather than hyper's bare error.
@@ -57,7 +57,7 @@ const STREAM_WINDOW_BYTES: u32 = 1024 * 1024;
 const CONNECTION_WINDOW_BYTES: u32 = 4 * 1024 * 1024;
 /// The HTTP/2 stream and connection windows for a node with little memory. They are small because
 /// hyper buffers up to a full window of body data for a request that is waiting for memory.
-const SMALL_WINDOWS_BYTES: (u32, u32) = (64 * 1024, 1024 * 1024);
+const LOW_MEMORY_WINDOW_BYTES: (u32, u32) = (64 * 1024, 1024 * 1024);
 /// How much unsent data the kernel may buffer for a slow client. The default is several megabytes,
 /// all of which count against the cgroup's memory limit.
 #[cfg(target_os = "linux")]
@@ -73,7 +73,7 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 const BACKLOG_CONNECTIONS_MAX: usize = 2_048;
 /// During shutdown, how long newly accepted connections have to send a request before they are
 /// closed as idle.
-const LAST_REQUEST_TIMEOUT: Duration = Duration::from_millis(100);
+const SHUTDOWN_IDLE_TIMEOUT: Duration = Duration::from_millis(100);
 
 const OVERLOADED_RESPONSE: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\n\
     content-type: application/problem+json\r\n\
@@ -125,7 +125,7 @@ pub async fn serve(
     server.is_shutting_down.store(true, Ordering::Relaxed);
     server.accept(&listener, tokio::time::sleep(options.farewell)).await;
     server.accept_remaining(listener);
-    tokio::time::sleep(LAST_REQUEST_TIMEOUT).await;
+    tokio::time::sleep(SHUTDOWN_IDLE_TIMEOUT).await;
     server.stop(options.grace).await;
 }
 
@@ -137,9 +137,9 @@ struct Server<H> {
     is_shutting_down: Arc<AtomicBool>,
     /// Tells every connection to close once it has finished its current requests.
     drain_signal: CancellationToken,
-    admission: Arc<Admission>,
-    deadlines: ConnectionDeadlines,
-    stream_rules: StreamRules,
+    admission: Arc<ConnectionAdmission>,
+    timeouts: ConnectionTimeouts,
+    stream_context: Http2StreamContext,
     tls: Option<Arc<RestTls>>,
     /// Whether other machines may send requests without TLS.
     allows_plaintext: bool,
@@ -150,13 +150,13 @@ struct Server<H> {
 impl<H: Handler> Server<H> {
     fn new(handler: H, options: &Options) -> Self {
         let tasks = ConnectionTasks::default();
-        let deadlines = ConnectionDeadlines {
+        let deadlines = ConnectionTimeouts {
             header: options.header_timeout,
             idle: options.idle_timeout,
             write: options.write_timeout,
         };
         let aborted_connections = metrics::counter(HTTP_CUT, &[]);
-        let stream_rules = StreamRules {
+        let stream_rules = Http2StreamContext {
             tasks: tasks.clone(),
             write_timeout: options.write_timeout,
             timeout_counter: aborted_connections.clone(),
@@ -164,16 +164,16 @@ impl<H: Handler> Server<H> {
 
         Self {
             handler,
-            stream_rules,
+            stream_context: stream_rules,
             connection_builder: connection_builder(tasks.clone(), options),
             tasks,
             is_shutting_down: Arc::default(),
             drain_signal: CancellationToken::new(),
-            admission: Admission::new(
+            admission: ConnectionAdmission::new(
                 options.connections_max,
                 metrics::gauge(HTTP_CONNECTIONS, &[]),
             ),
-            deadlines,
+            timeouts: deadlines,
             tls: options.tls.clone(),
             allows_plaintext: options.allows_plain,
             plaintext_requests: metrics::counter(WITHOUT_TLS, &[]),
@@ -254,8 +254,8 @@ impl<H: Handler> Server<H> {
             && matches!(stream, Either::Left(_))
             && !is_on_this_machine(peer.ip(), local.ip());
 
-        let traffic = &permit.traffic;
-        let io = TokioIo::new(GuardedStream::new(stream, Arc::clone(traffic), self.deadlines));
+        let traffic = &permit.activity;
+        let io = TokioIo::new(GuardedStream::new(stream, Arc::clone(traffic), self.timeouts));
         let is_shutting_down = &self.is_shutting_down;
         let service = service_fn(|mut request: Request<Incoming>| {
             request.extensions_mut().insert(addresses);
@@ -264,7 +264,7 @@ impl<H: Handler> Server<H> {
             }
             let mut request = request.map(Body::new);
             let is_http2 = request.version() == Version::HTTP_2;
-            let http2 = is_http2.then(|| self.stream_rules.guard_request(&mut request));
+            let http2 = is_http2.then(|| self.stream_context.guard_request(&mut request));
             respond(
                 self.handler.clone(),
                 Arc::clone(traffic),
@@ -319,7 +319,7 @@ impl<H: Handler> Server<H> {
             tls.accept(stream).await.map(Either::Right)
         };
 
-        let handshake = tokio::time::timeout(self.deadlines.header, handshake);
+        let handshake = tokio::time::timeout(self.timeouts.header, handshake);
         match close.run_until_cancelled(handshake).await? {
             Ok(Ok(stream)) => Some(stream),
             Ok(Err(error)) => {
@@ -375,7 +375,7 @@ async fn respond(
     }
     traffic.on_response(response.status().is_success());
     if response.extensions().get::<AuthenticatedResponse>().is_some() {
-        traffic.on_token();
+        traffic.mark_authenticated();
     }
 
     if let Some(request) = http2 {
@@ -385,13 +385,13 @@ async fn respond(
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     }
     if response.headers().get(CONTENT_TYPE).is_some_and(|kind| kind == "text/event-stream") {
-        response = response.map(|body| keep_active_during(body, active_request));
+        response = response.map(|body| keep_active_until_body_ends(body, active_request));
     }
     Ok(response)
 }
 
 /// Keeps a request active until `body` ends, so that a quiet event stream does not count as idle.
-fn keep_active_during(body: Body, request: ActiveRequest) -> Body {
+fn keep_active_until_body_ends(body: Body, request: ActiveRequest) -> Body {
     let mut request = Some(request);
     let finish_request = stream::poll_fn(move |_| {
         request.take();
@@ -426,7 +426,7 @@ fn connection_builder(tasks: ConnectionTasks, options: &Options) -> Builder<Conn
     let (stream_window, connection_window) = if has_ample_memory {
         (STREAM_WINDOW_BYTES, CONNECTION_WINDOW_BYTES)
     } else {
-        SMALL_WINDOWS_BYTES
+        LOW_MEMORY_WINDOW_BYTES
     };
 
     let mut builder = Builder::new(tasks);

@@ -44,7 +44,7 @@ const HEAD_BYTES_MAX: usize = URI_BYTES_MAX + HEADERS_BYTES_MAX;
 const HEAD_BUFFER_CAPACITY: usize = 1024;
 
 #[derive(Clone, Copy, Debug)]
-pub(super) struct ConnectionDeadlines {
+pub(super) struct ConnectionTimeouts {
     pub(super) header: Duration,
     pub(super) idle: Duration,
     pub(super) write: Duration,
@@ -56,7 +56,7 @@ pub(super) struct ConnectionActivity {
     opened_at: Instant,
     /// When the last request ended, in milliseconds since `opened_at`.
     last_finished_ms: AtomicU64,
-    had_token: AtomicBool,
+    was_authenticated: AtomicBool,
     requests_started: AtomicU64,
     requests_finished: AtomicU64,
     /// Whether the connection uses HTTP/2.
@@ -73,7 +73,7 @@ impl Default for ConnectionActivity {
         Self {
             opened_at: Instant::now(),
             last_finished_ms: AtomicU64::new(0),
-            had_token: AtomicBool::new(false),
+            was_authenticated: AtomicBool::new(false),
             requests_started: AtomicU64::new(0),
             requests_finished: AtomicU64::new(0),
             is_multiplexed: AtomicBool::new(false),
@@ -91,13 +91,13 @@ impl ConnectionActivity {
         if self.is_busy() { Duration::ZERO } else { now.saturating_duration_since(idle_since) }
     }
 
-    pub(super) fn on_token(&self) {
-        self.had_token.store(true, Ordering::Relaxed);
+    pub(super) fn mark_authenticated(&self) {
+        self.was_authenticated.store(true, Ordering::Relaxed);
     }
 
     /// Whether any request had a valid access token.
-    pub(super) fn had_token(&self) -> bool {
-        self.had_token.load(Ordering::Relaxed)
+    pub(super) fn was_authenticated(&self) -> bool {
+        self.was_authenticated.load(Ordering::Relaxed)
     }
 
     pub(super) fn begin_request(self: &Arc<Self>, is_multiplexed: bool) -> ActiveRequest {
@@ -158,8 +158,8 @@ enum ExpectedInput {
 #[derive(Debug)]
 pub(super) struct GuardedStream<S> {
     stream: S,
-    traffic: Arc<ConnectionActivity>,
-    deadlines: ConnectionDeadlines,
+    activity: Arc<ConnectionActivity>,
+    timeouts: ConnectionTimeouts,
     expected_input: ExpectedInput,
     /// The deadline for the input that the connection is waiting for.
     read_deadline: Instant,
@@ -185,13 +185,13 @@ impl<S> GuardedStream<S> {
     pub(super) fn new(
         stream: S,
         traffic: Arc<ConnectionActivity>,
-        deadlines: ConnectionDeadlines,
+        deadlines: ConnectionTimeouts,
     ) -> Self {
         let read_deadline = Instant::now() + deadlines.header;
         Self {
             stream,
-            traffic,
-            deadlines,
+            activity: traffic,
+            timeouts: deadlines,
             expected_input: ExpectedInput::RequestHead,
             read_deadline,
             read_timer: Box::pin(tokio::time::sleep_until(read_deadline)),
@@ -205,19 +205,19 @@ impl<S> GuardedStream<S> {
     /// Handles received bytes. If no request is in progress, they are part of the next request's
     /// headers.
     fn on_bytes_read(&mut self, bytes: &[u8]) {
-        if self.traffic.is_busy() || self.traffic.is_multiplexed.load(Ordering::Relaxed) {
+        if self.activity.is_busy() || self.activity.is_multiplexed.load(Ordering::Relaxed) {
             return;
         }
 
-        let requests_started = self.traffic.requests_started.load(Ordering::Relaxed);
+        let requests_started = self.activity.requests_started.load(Ordering::Relaxed);
         let is_new_head = self.expected_input == ExpectedInput::NextRequest
             || requests_started != self.seen_requests;
         if is_new_head {
             self.seen_requests = requests_started;
-            self.expect_input(ExpectedInput::RequestHead, self.deadlines.header);
+            self.expect_input(ExpectedInput::RequestHead, self.timeouts.header);
         }
 
-        let mut head = self.traffic.head_bytes.lock();
+        let mut head = self.activity.head_bytes.lock();
         if is_new_head {
             head.clear();
             head.shrink_to(HEAD_BUFFER_CAPACITY);
@@ -233,25 +233,25 @@ impl<S> GuardedStream<S> {
 
     /// Called when a read would block. Arms the read timer, or fails if the deadline has passed.
     fn poll_deadline(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
-        if self.traffic.is_multiplexed.load(Ordering::Relaxed) {
+        if self.activity.is_multiplexed.load(Ordering::Relaxed) {
             return Ok(());
         }
 
         // There is no read deadline while a request is running or its response is blocked.
-        if self.traffic.is_busy() || self.write_timer.is_some() {
+        if self.activity.is_busy() || self.write_timer.is_some() {
             // Keep the timer armed anyway. hyper may not read again after sending the response, so
             // only this timer would detect that the connection has gone idle. The connection is
             // then closed after at most twice the idle timeout.
             while self.read_timer.as_mut().poll(cx).is_ready() {
-                self.read_timer.as_mut().reset(Instant::now() + self.deadlines.idle);
+                self.read_timer.as_mut().reset(Instant::now() + self.timeouts.idle);
             }
             return Ok(());
         }
 
-        let requests_started = self.traffic.requests_started.load(Ordering::Relaxed);
+        let requests_started = self.activity.requests_started.load(Ordering::Relaxed);
         if requests_started != self.seen_requests {
             self.seen_requests = requests_started;
-            self.expect_input(ExpectedInput::NextRequest, self.deadlines.idle);
+            self.expect_input(ExpectedInput::NextRequest, self.timeouts.idle);
         }
 
         // Bring the timer in line with the deadline. If the deadline has moved earlier, reset the
@@ -272,7 +272,7 @@ impl<S> GuardedStream<S> {
     }
 
     /// Passes on the result of a write, or fails if the client has not read anything for too long.
-    fn poll_progress<T>(
+    fn enforce_write_timeout<T>(
         &mut self,
         cx: &mut Context<'_>,
         result: Poll<io::Result<T>>,
@@ -282,12 +282,12 @@ impl<S> GuardedStream<S> {
             if self.expected_input == ExpectedInput::NextRequest {
                 // The handler has finished, but its response is still being sent, so restart the
                 // idle timeout.
-                self.read_deadline = Instant::now() + self.deadlines.idle;
+                self.read_deadline = Instant::now() + self.timeouts.idle;
             }
             return result;
         }
 
-        let timeout = self.deadlines.write;
+        let timeout = self.timeouts.write;
         let write_timer =
             self.write_timer.get_or_insert_with(|| Box::pin(tokio::time::sleep(timeout)));
         ready!(write_timer.as_mut().poll(cx));
@@ -353,7 +353,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for GuardedStream<S> {
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         let result = Pin::new(&mut this.stream).poll_write(cx, buf);
-        this.poll_progress(cx, result)
+        this.enforce_write_timeout(cx, result)
     }
 
     fn poll_write_vectored(
@@ -363,7 +363,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for GuardedStream<S> {
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
         let result = Pin::new(&mut this.stream).poll_write_vectored(cx, bufs);
-        this.poll_progress(cx, result)
+        this.enforce_write_timeout(cx, result)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -378,15 +378,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for GuardedStream<S> {
         // with TLS. hyper also flushes whenever the idle timer wakes its task, so counting every
         // flush would postpone the idle timeout forever.
         let has_waited = std::mem::replace(&mut this.is_flushing, result.is_pending());
-        if has_waited || this.is_flushing { this.poll_progress(cx, result) } else { result }
+        if has_waited || this.is_flushing { this.enforce_write_timeout(cx, result) } else { result }
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         if this.linger.is_none() {
             let result = Pin::new(&mut this.stream).poll_shutdown(cx);
-            ready!(this.poll_progress(cx, result))?;
-            if !this.traffic.may_have_unread_body.load(Ordering::Relaxed) {
+            ready!(this.enforce_write_timeout(cx, result))?;
+            if !this.activity.may_have_unread_body.load(Ordering::Relaxed) {
                 return Poll::Ready(Ok(()));
             }
         }

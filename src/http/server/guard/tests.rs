@@ -4,7 +4,7 @@ use super::*;
 use std::future::poll_fn;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, BufWriter, DuplexStream, duplex};
 
-const DEADLINES: ConnectionDeadlines = ConnectionDeadlines {
+const DEADLINES: ConnectionTimeouts = ConnectionTimeouts {
     header: Duration::from_secs(5),
     idle: Duration::from_secs(60),
     write: Duration::from_secs(30),
@@ -15,7 +15,7 @@ fn guarded() -> (DuplexStream, GuardedStream<DuplexStream>, Arc<ConnectionActivi
 }
 
 fn guarded_with(
-    deadlines: ConnectionDeadlines,
+    deadlines: ConnectionTimeouts,
 ) -> (DuplexStream, GuardedStream<DuplexStream>, Arc<ConnectionActivity>) {
     let (client, server) = duplex(64);
     let traffic = Arc::new(ConnectionActivity::default());
@@ -123,7 +123,7 @@ async fn connection_is_not_idle_between_parts_of_response() {
 #[tokio::test(start_paused = true)]
 async fn connection_is_not_idle_while_client_reads_slowly() {
     let (mut client, mut stream, traffic) =
-        guarded_with(ConnectionDeadlines { write: Duration::from_secs(300), ..DEADLINES });
+        guarded_with(ConnectionTimeouts { write: Duration::from_secs(300), ..DEADLINES });
     drop(traffic.begin_request(false));
     stream.write_all(&[0; 64]).await.unwrap();
 

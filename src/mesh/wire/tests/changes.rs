@@ -1,6 +1,6 @@
 //! Generators and validation tests for watch messages.
 
-use a3_types::limits::{CHANGES_PAGE_MAX, CHANGES_WAIT_MS_MAX, KEY_BYTES_MAX};
+use a3_types::limits::{CHANGES_PER_PAGE_MAX, CHANGES_WAIT_MS_MAX, KEY_BYTES_MAX};
 use a3_types::{ChangesPage, ChangesRequest, KeyChange, LogPosition, WatchFilter};
 use bytes::Bytes;
 
@@ -61,8 +61,8 @@ fn malformed_changes_are_rejected() {
 
     assert!(read(1, Some((2, 5)), true, Some((2, 5))));
     assert!(read(0, Some((2, 5)), false, None));
-    assert!(read(CHANGES_PAGE_MAX, Some((2, 5)), true, Some((2, 1))));
-    assert!(!read(CHANGES_PAGE_MAX + 1, Some((2, 5)), true, Some((2, 1))));
+    assert!(read(CHANGES_PER_PAGE_MAX, Some((2, 5)), true, Some((2, 1))));
+    assert!(!read(CHANGES_PER_PAGE_MAX + 1, Some((2, 5)), true, Some((2, 1))));
     assert!(!read(0, None, false, None), "without an end position");
     assert!(!read(1, Some((2, 5)), false, None), "without a start position");
     for from in [None, Some((1, 1)), Some((2, 6))] {

@@ -15,8 +15,8 @@ use a3_ports::{
     ReplicaCall, ReplicaReply, ReplicaRequest, ReplicaResult,
 };
 use a3_types::{
-    Ballot, ClusterId, Content, ContentType, Epoch, Features, Floor, Hlc, InstanceId, Key, Member,
-    NodeNum, Record, Slot, Span, Topology, Trace, Version, Writer,
+    Ballot, ClusterId, Content, ContentType, Epoch, FeatureLevel, Floor, Hlc, InstanceId, Key,
+    Member, NodeNum, Record, Slot, Span, Topology, Trace, Version, WriterId,
 };
 use proptest::prelude::*;
 use prost::Message;
@@ -30,7 +30,7 @@ pub(in crate::mesh) fn topology(members: u16) -> Topology {
     let member = |n: u16| Member {
         node: NodeNum(n),
         instance: InstanceId(Uuid::from_u128(n.into())),
-        writer: Writer(n.into()),
+        writer: WriterId(n.into()),
         zone: None,
         weight: 1,
         mesh_address: format!("127.0.0.1:5005{n}"),
@@ -42,9 +42,9 @@ pub(in crate::mesh) fn topology(members: u16) -> Topology {
         rf: 1,
         members: (1..=members).map(member).collect(),
         ring: Slot::all().map(|s| vec![NodeNum(u16::from(s.0) % members + 1)]).collect(),
-        next_writer: Writer(u32::from(members) + 1),
+        next_writer: WriterId(u32::from(members) + 1),
         moving: None,
-        features: Features::SUPPORTED,
+        features: FeatureLevel::SUPPORTED,
         data_losses: Vec::new(),
     }
 }
@@ -66,7 +66,11 @@ fn key() -> impl Strategy<Value = Key> {
 }
 
 fn version() -> impl Strategy<Value = Version> {
-    any::<(u64, u32, u32)>().prop_map(|(h, w, rmw)| Version { hlc: Hlc(h), writer: Writer(w), rmw })
+    any::<(u64, u32, u32)>().prop_map(|(h, w, rmw)| Version {
+        hlc: Hlc(h),
+        writer: WriterId(w),
+        rmw,
+    })
 }
 
 fn content() -> impl Strategy<Value = Content> {
@@ -139,7 +143,7 @@ fn floor() -> impl Strategy<Value = Floor> {
         |(written, version, hlc, writer)| Floor {
             written: Hlc(written),
             version,
-            ballot: Ballot { hlc: Hlc(hlc), writer: Writer(writer) },
+            ballot: Ballot { hlc: Hlc(hlc), writer: WriterId(writer) },
         },
     );
     prop_oneof![Just(Floor::default()), raised]
@@ -163,7 +167,7 @@ fn refusal() -> impl Strategy<Value = Refusal> {
         prop::sample::select(vec![
             Refusal::DiskFull,
             Refusal::PrefixFull,
-            Refusal::NotWriting,
+            Refusal::WritesStopped,
             Refusal::HintsFull,
             Refusal::Damaged,
             Refusal::Corrupt,

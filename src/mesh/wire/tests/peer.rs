@@ -3,7 +3,8 @@
 use a3_ports::{Announcement, InfoVersion, NodeInfo, NodeState};
 use a3_types::limits::{GOSSIP_PACKET_BYTES_MAX, WEIGHT_MAX};
 use a3_types::{
-    CatchUpStatus, Degradation, DiskReport, Features, HealthReport, Hlc, PeerDistance, Slot, Vote,
+    CatchUpStatus, Degradation, DiskReport, FeatureLevel, HealthReport, Hlc, PeerRoundTrip, Slot,
+    Vote,
 };
 use bytes::Bytes;
 
@@ -22,7 +23,7 @@ fn announcement() -> impl Strategy<Value = Announcement> {
                 http_address,
                 cluster_size,
                 rf,
-                features: Features::SUPPORTED,
+                features: FeatureLevel::SUPPORTED,
             }
         },
     )
@@ -47,7 +48,7 @@ fn node_info() -> impl Strategy<Value = NodeInfo> {
         hints,
     );
 
-    let distance = (node(), any::<(u32, bool)>()).prop_map(|(node, (ms, is_slow))| PeerDistance {
+    let distance = (node(), any::<(u32, bool)>()).prop_map(|(node, (ms, is_slow))| PeerRoundTrip {
         node,
         ms,
         is_slow,
@@ -78,7 +79,7 @@ fn node_info() -> impl Strategy<Value = NodeInfo> {
             requests_per_second,
             p99_us,
             health,
-            features: Features::SUPPORTED,
+            features: FeatureLevel::SUPPORTED,
         },
     )
 }

@@ -89,7 +89,11 @@ fn verdict() -> impl Strategy<Value = Verdict> {
         }),
         prop::option::of(record()).prop_map(|current| Verdict::ConditionFailed { current }),
         prop::option::of(version()).prop_map(|version| Verdict::FailedBefore { version }),
-        prop::sample::select(vec![Verdict::KeyReused, Verdict::Conflict, Verdict::Exhausted]),
+        prop::sample::select(vec![
+            Verdict::IdempotencyKeyReused,
+            Verdict::Conflict,
+            Verdict::VersionsExhausted
+        ]),
         shortfall().prop_map(|(required, acked, failed)| Verdict::Unavailable {
             required,
             acked,

@@ -9,7 +9,7 @@ use a3_types::{
 use super::*;
 
 pub(super) fn ballot() -> impl Strategy<Value = Ballot> {
-    any::<(u64, u32)>().prop_map(|(hlc, writer)| Ballot { hlc: Hlc(hlc), writer: Writer(writer) })
+    any::<(u64, u32)>().prop_map(|(hlc, writer)| Ballot { hlc: Hlc(hlc), writer: WriterId(writer) })
 }
 
 pub(super) fn remembered() -> impl Strategy<Value = IdempotencyRecord> {
@@ -63,7 +63,7 @@ pub(super) fn promise() -> impl Strategy<Value = Promise> {
 
 fn stored(value: Vec<u8>) -> Record {
     let key = Key::new("k").unwrap();
-    Record::new(&key, Version::plain(Hlc(5), Writer(1)), Hlc(5), Content::value(value))
+    Record::new(&key, Version::plain(Hlc(5), WriterId(1)), Hlc(5), Content::value(value))
 }
 
 fn state(record: Option<Record>) -> Accepted {

@@ -2,8 +2,8 @@
 
 use a3_types::limits::{CHUNK_HASH_SPANS_MAX, DIFFERING_KEYS_MAX, FETCH_RANGE_ENTRIES_MAX};
 use a3_types::{
-    Agreement, ChunkHashes, ChunkState, CompareDepth, Digest, Leaf, LeafComparison, LeafDifference,
-    LeafEntry, LeafSet, PairConvergence, Register, ResultId, SlotSet, Token,
+    ChunkHashes, ChunkState, CompareDepth, Digest, Leaf, LeafComparison, LeafDifference, LeafEntry,
+    LeafSet, PairConvergence, Register, ResultId, SlotSet, SyncStatus, Token,
 };
 
 use super::*;
@@ -118,7 +118,7 @@ fn convergence() -> impl Strategy<Value = (PeerRequest, PeerReply)> {
     let look =
         prop::sample::select(vec![CompareDepth::Chunks, CompareDepth::Keys, CompareDepth::Deep]);
     let agreement =
-        prop::sample::select(vec![Agreement::Equal, Agreement::Differs, Agreement::Unknown]);
+        prop::sample::select(vec![SyncStatus::Equal, SyncStatus::Differs, SyncStatus::Unknown]);
     let chunks = prop::collection::btree_map(0u8..16, (agreement, any::<(u64, u64)>()), 0..16);
     let request = (any::<u16>(), look)
         .prop_map(|(with, look)| PeerRequest::Converge { with: NodeNum(with), look });

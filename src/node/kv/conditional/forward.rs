@@ -7,7 +7,7 @@ use std::time::Duration;
 use a3_ports::{Destination, PeerError, PeerReply, PeerRequest, ReadPart, ReplicaRequest, log};
 use a3_protocol::topology::ring::{Placement, Ring};
 use a3_types::limits::HUGE_VALUE_BYTES_MIN;
-use a3_types::{Features, Level, NodeNum, OpId, Proposal, ReplyError, Verdict};
+use a3_types::{FeatureLevel, Level, NodeNum, OpId, Proposal, ReplyError, Verdict};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{ConditionalWrites, steps};
@@ -32,7 +32,7 @@ pub(super) enum ForwardResult {
 
 /// Whether this verdict is stored under the `Idempotency-Key`, so that every retry gets the same
 /// one.
-pub(super) fn is_recorded(verdict: &Verdict) -> bool {
+pub(super) fn is_stored_for_retries(verdict: &Verdict) -> bool {
     matches!(
         verdict,
         Verdict::Applied { .. }
@@ -47,7 +47,7 @@ pub(super) fn may_retry(ring: &Ring, proposal: &Proposal) -> bool {
     // With two replicas or fewer, a retry is pointless: a second proposer could not reach a
     // majority without the unresponsive first one.
     proposal.idempotency.is_some()
-        && ring.topology().features >= Features::TIMED_RESULT_RETENTION
+        && ring.topology().features >= FeatureLevel::TIMED_RESULT_RETENTION
         && ring.placement(ring.token(&proposal.key).slot()).home_replicas().len() > 2
 }
 
@@ -102,7 +102,9 @@ impl ConditionalWrites {
         // An attempt whose reply was lost may still take effect. The outcome is then unknown,
         // unless the retry's result is stored under the `Idempotency-Key`.
         let verdict = match result {
-            Some(result) if lost_attempt.is_none() || result.as_ref().is_ok_and(is_recorded) => {
+            Some(result)
+                if lost_attempt.is_none() || result.as_ref().is_ok_and(is_stored_for_retries) =>
+            {
                 result?
             }
             _ => Verdict::Unknown {

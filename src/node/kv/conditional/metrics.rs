@@ -45,9 +45,9 @@ impl Metrics {
         let index = match verdict {
             Verdict::Applied { .. } => 0,
             Verdict::ConditionFailed { .. } | Verdict::FailedBefore { .. } => 1,
-            Verdict::KeyReused => 2,
+            Verdict::IdempotencyKeyReused => 2,
             Verdict::Conflict => 3,
-            Verdict::Exhausted => 4,
+            Verdict::VersionsExhausted => 4,
             Verdict::Unavailable { .. } => 5,
             Verdict::Unknown { .. } => 6,
             Verdict::Unfit { .. } => 7,

@@ -33,7 +33,7 @@ use a3_ports::{PeerError, PeerReply};
 use a3_protocol::topology::ring::{Placement, Ring};
 use a3_types::limits::SMALL_VALUE_BYTES_MAX;
 use a3_types::{
-    Condition, Degradation, Edit, Features, Hlc, Level, OpId, Proposal, ReplyError, Verdict,
+    Condition, Degradation, Edit, FeatureLevel, Hlc, Level, OpId, Proposal, ReplyError, Verdict,
 };
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -123,7 +123,7 @@ impl ConditionalWrites {
     fn ring_for(&self, proposal: &Proposal) -> Result<Arc<Ring>, Failure> {
         let ring = self.parts.ring_for(Level::Linearizable).map_err(Failure::not_applied)?;
         let is_update = matches!(proposal.edit, Edit::Update { .. });
-        if is_update && ring.topology().features < Features::ATOMIC_UPDATES {
+        if is_update && ring.topology().features < FeatureLevel::ATOMIC_UPDATES {
             return Err(
                 Failure::unsent(FailureKind::NotUpgraded, Level::Linearizable).not_applied()
             );
@@ -227,9 +227,9 @@ fn client_result(verdict: Verdict, placement: Arc<Placement>) -> Result<Receipt,
         Verdict::Unfit { error, expires_at_ms } => {
             failure(FailureKind::Unfit { error, expires_at_ms })
         }
-        Verdict::KeyReused => failure(FailureKind::IdempotencyKeyReused),
+        Verdict::IdempotencyKeyReused => failure(FailureKind::IdempotencyKeyReused),
         Verdict::Conflict => failure(FailureKind::Conflict),
-        Verdict::Exhausted => failure(FailureKind::VersionsExhausted),
+        Verdict::VersionsExhausted => failure(FailureKind::VersionsExhausted),
         Verdict::Unavailable { required, acked, failed } => {
             let reasons = failed.iter().map(|(_, reason)| reason);
             let mut reasons = reasons.filter(|reason| **reason != ReplyError::NoReply).peekable();

@@ -9,8 +9,8 @@ use a3_protocol::register::{ProposerMachine, ProposerStep, stub};
 use a3_protocol::topology::ring::{Placement, Ring};
 use a3_types::limits::{PROPOSALS_PER_BALLOT_MAX, RECENT_RESULTS_MAX};
 use a3_types::{
-    Ballot, Condition, Features, Hlc, Key, Level, NodeNum, PeerError, Proposal, Record, ReplyError,
-    Verdict, Version,
+    Ballot, Condition, FeatureLevel, Hlc, Key, Level, NodeNum, PeerError, Proposal, Record,
+    ReplyError, Verdict, Version,
 };
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
@@ -105,7 +105,7 @@ impl ConditionalWrites {
 
         // The condition failed. Delay the response so that competing clients do not all retry at
         // once, and then report the key's latest version for the client to use in its retry.
-        let last_known = ticket.pause_as_loser().await;
+        let last_known = ticket.delay_rejection().await;
         Ok(self.refreshed_rejection(&proposal, last_known).unwrap_or(verdict))
     }
 
@@ -193,7 +193,7 @@ impl ConditionalWrites {
         // Older releases store only a fixed number of idempotency records per key. Until all
         // members are upgraded, limit the batch to that many operations.
         let topology = ring.topology();
-        let (limit, retention_ms) = if topology.features >= Features::TIMED_RESULT_RETENTION {
+        let (limit, retention_ms) = if topology.features >= FeatureLevel::TIMED_RESULT_RETENTION {
             (PROPOSALS_PER_BALLOT_MAX, Some(self.parts.options.results_kept.as_millis() as u64))
         } else {
             (RECENT_RESULTS_MAX, None)
@@ -203,7 +203,7 @@ impl ConditionalWrites {
         self.queue.next_batch(key, limit, |proposals| {
             let placement = Arc::clone(placement);
             ProposerMachine::new(placement, key.clone(), proposals, base_version, retention_ms)
-                .proposed_by(self.parts.me)
+                .with_proposer(self.parts.me)
         })
     }
 
@@ -250,8 +250,9 @@ impl ConditionalWrites {
                 ProposerStep::Done(verdicts) => return Ok(verdicts),
                 ProposerStep::Send { to, request } => {
                     let kind = batch.call_kind();
-                    batch.round =
-                        Some(self.coordinator.broadcast_as(kind, &to, epoch, &request, deadline));
+                    batch.round = Some(
+                        self.coordinator.broadcast_with_kind(kind, &to, epoch, &request, deadline),
+                    );
                     ProposerStep::Wait
                 }
                 ProposerStep::Remember { to, request } => {
@@ -291,7 +292,11 @@ impl ConditionalWrites {
 
         if let Some(unused_ballot) = batch.unused_ballot {
             let reachability = self.coordinator.reachability();
-            return Ok(batch.machine.lock().prepare_reusing(unused_ballot, first, &reachability));
+            return Ok(batch.machine.lock().prepare_with_reused_ballot(
+                unused_ballot,
+                first,
+                &reachability,
+            ));
         }
         let next = self.new_ballot(batch, first.hlc).await?;
         Ok(batch.machine.lock().prepare(first, next, &self.coordinator.reachability()))
@@ -314,7 +319,7 @@ impl ConditionalWrites {
             return Ok(ProposerStep::Done(batch.machine.lock().give_up()));
         };
         if let Some(round) = &batch.round {
-            round.trace_whether_counted(from, &reply, &batch.placement);
+            round.trace_quorum_vote(from, &reply, &batch.placement);
         }
 
         match reply {
@@ -325,13 +330,13 @@ impl ConditionalWrites {
                     self.parts.adopt_topology(topology, Level::Linearizable, deadline).await?;
                 batch.placement = Arc::clone(ring.placement(ring.token(batch.key).slot()));
                 batch.ring = ring;
-                batch.machine.lock().move_to(Arc::clone(&batch.placement));
+                batch.machine.lock().switch_placement(Arc::clone(&batch.placement));
                 Ok(ProposerStep::BackOff { above: Hlc::ZERO })
             }
             Ok(_) if from != self.parts.me && !self.parts.clock.has_peer_sample() => {
                 // Our samples of the peers' clocks are stale, probably because this process was
                 // suspended. Start over to get new ones, which are needed to check for expiry.
-                batch.machine.lock().move_to(Arc::clone(&batch.placement));
+                batch.machine.lock().switch_placement(Arc::clone(&batch.placement));
                 Ok(ProposerStep::BackOff { above: Hlc::ZERO })
             }
             reply => {
@@ -372,7 +377,7 @@ impl ConditionalWrites {
         let deadline = batch.deadline;
         let written =
             self.coordinator.write_back(machine, key, record, kind, epoch, deadline).await;
-        batch.machine.lock().on_written(written.map_err(|failure| failure.failed))
+        batch.machine.lock().on_write_result(written.map_err(|failure| failure.failed))
     }
 
     /// Sleeps for a random time, so that a competing proposer can finish. Returns whether there is

@@ -29,7 +29,7 @@ use crate::trace::{self, TraceContext};
 const OPERATIONS_MAX: usize = 4096;
 /// The number of operations at which the queue is considered busy. If a client sends several writes
 /// to one key together, a busy queue accepts only the first, to leave capacity for other requests.
-const BUSY_OPERATIONS_MIN: usize = OPERATIONS_MAX / 4;
+const QUEUE_BUSY_THRESHOLD: usize = OPERATIONS_MAX / 4;
 /// The interval between responses to failed conditions on one key. It is roughly the duration of a
 /// conditional write.
 const REJECTION_INTERVAL: Duration = Duration::from_millis(3);
@@ -128,7 +128,7 @@ impl ProposalQueue {
 
     /// Whether the queue is so full that each caller should add only one operation.
     pub(super) fn is_busy(&self) -> bool {
-        self.keys.lock().ticket_count >= BUSY_OPERATIONS_MIN
+        self.keys.lock().ticket_count >= QUEUE_BUSY_THRESHOLD
     }
 
     /// Takes up to `limit` of a key's operations. If it returns `None`, the key's task must exit.
@@ -207,7 +207,7 @@ impl QueueTicket<'_> {
     ///
     /// Returns the key's state after the last batch, if known. That state was current at some point
     /// after this operation arrived, so it is safe to report.
-    pub(super) async fn pause_as_loser(self) -> Option<Option<Record>> {
+    pub(super) async fn delay_rejection(self) -> Option<Option<Record>> {
         let now = Instant::now();
         let pause = (self.schedule_rejection(now) - now).min(self.deadline.duration_since(now) / 2);
         if !pause.is_zero() {
@@ -320,7 +320,7 @@ mod tests {
         let queue = ProposalQueue::default();
         let started_at = Instant::now();
         let losers = (0..16).map(|_| enqueue(&queue, 1).unwrap()).map(async |ticket| {
-            let known = ticket.pause_as_loser().await;
+            let known = ticket.delay_rejection().await;
             queue.publish_record(&key(), Some(None));
             (started_at.elapsed().as_millis(), known)
         });

@@ -14,7 +14,7 @@ use a3_protocol::topology::ring::Ring;
 use a3_types::{Level, NodeNum, OpId, Proposal, ReplyError, Verdict};
 use tokio::time::{Instant, timeout};
 
-use super::forward::{is_recorded, may_retry, proposer_timeout_ms};
+use super::forward::{is_stored_for_retries, may_retry, proposer_timeout_ms};
 use super::propose::{quorum_size, unknown_verdict};
 use super::{ConditionalWrites, client_result, without_large_value};
 use crate::kv::request::{ConditionalPut, Failure, Receipt};
@@ -143,7 +143,7 @@ impl ConditionalWrites {
         for proposal in proposals {
             let retry = Proposal { op: OpId(self.parts.entropy.uuid()), ..proposal.clone() };
             match Box::pin(self.route_proposal(retry, deadline)).await {
-                Ok((verdict, _)) if is_recorded(&verdict) => verdicts.push(verdict),
+                Ok((verdict, _)) if is_stored_for_retries(&verdict) => verdicts.push(verdict),
                 _ => break,
             }
         }

@@ -17,13 +17,13 @@ pub(super) fn record_proposer(
 ) {
     match step {
         ProposerStep::Send { to, request: ReplicaRequest::Prepare { .. } } => {
-            coordinator.trace_majority("prepare", placement, to);
+            coordinator.trace_majority_round("prepare", placement, to);
         }
-        ProposerStep::Send { to, .. } => coordinator.trace_majority("accept", placement, to),
+        ProposerStep::Send { to, .. } => coordinator.trace_majority_round("accept", placement, to),
         ProposerStep::Done(verdicts)
             if !has_open_round && matches!(verdicts[..], [Verdict::Unavailable { .. }, ..]) =>
         {
-            coordinator.trace_majority("prepare", placement, &[]);
+            coordinator.trace_majority_round("prepare", placement, &[]);
         }
         ProposerStep::BackOff { .. } => {
             trace::record_note("retry", "the proposer must retry with a higher ballot")
@@ -45,9 +45,13 @@ pub(super) fn record_verdict(verdict: &Verdict) {
         Verdict::ConditionFailed { .. } => "the condition is false: the key has no value".into(),
         Verdict::FailedBefore { .. } => "the condition was false".into(),
         Verdict::Unfit { error, .. } => error.to_string(),
-        Verdict::KeyReused => "the Idempotency-Key was already used for another request".into(),
+        Verdict::IdempotencyKeyReused => {
+            "the Idempotency-Key was already used for another request".into()
+        }
         Verdict::Conflict => "timed out competing with other conditional writes".into(),
-        Verdict::Exhausted => "the key's conditional-write counter is at its maximum".into(),
+        Verdict::VersionsExhausted => {
+            "the key's conditional-write counter is at its maximum".into()
+        }
         Verdict::Unavailable { .. } => "too few replicas replied, so nothing was written".into(),
         Verdict::Unknown { .. } => String::from("unknown: the write may have been applied"),
     };
@@ -78,7 +82,7 @@ pub(super) fn record_proposer_reply(
         }
         Ok(_) => (TraceStepKind::Reply, "verdict", format!("{from} sent no trace")),
         Err(PeerError::Refused(reason)) => (TraceStepKind::Reply, "rejected", reason.clone()),
-        Err(error) => (TraceStepKind::Silence, "no reply", error.to_string()),
+        Err(error) => (TraceStepKind::NoReply, "no reply", error.to_string()),
     };
     recorder.record_peer_step(kind, from, label, &detail);
 }

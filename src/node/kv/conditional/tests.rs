@@ -7,7 +7,7 @@ use a3_ports::{PeerRequest, ReplicaCall, ReplicaReply, ReplicaRequest, ReplyTo, 
 use a3_protocol::topology::ring::Ring;
 use a3_types::{
     Ballot, Condition, Content, EntityTags, Epoch, Hlc, IdempotencyId, Key, NodeNum, Record,
-    Refusal, Topology, Version, Writer,
+    Refusal, Topology, Version, WriterId,
 };
 use futures_util::future::join_all;
 use metrics_exporter_prometheus::PrometheusBuilder;
@@ -146,7 +146,7 @@ fn world_with(rf: u8, wall_ms: impl Fn(NodeNum) -> u64) -> World {
 impl World {
     /// Stores a value with this expiry time on all disks.
     fn store_expiring_value(&self, expires_at_ms: u64) -> Record {
-        let version = Version::plain(Hlc::from_ms(NOW_MS - 10), Writer(1));
+        let version = Version::plain(Hlc::from_ms(NOW_MS - 10), WriterId(1));
         let content = Content::Value {
             bytes: "v".into(),
             content_type: None,
@@ -503,7 +503,7 @@ async fn expiry_is_accepted_before_a_linearizable_read_returns_it() {
     assert_eq!((found.live, &found.record), (false, &value.expiry_tombstone(&w.key)));
 
     let accepted_and_stored = |disk: &FakeStore| {
-        let ballot = Ballot { hlc: Hlc::from_ms(NOW_MS + 1_000), writer: Writer(9) };
+        let ballot = Ballot { hlc: Hlc::from_ms(NOW_MS + 1_000), writer: WriterId(9) };
         match disk.apply(ReplicaRequest::Prepare {
             key: w.key.clone(),
             ballot,

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use a3_ports::{CallKind, Peers, ReplicaCall, ReplicaRequest, ReplicaResult};
-use a3_protocol::quorum::{ReachabilityOf, WriteMachine, WriteToSend};
+use a3_protocol::quorum::{ReachabilityFn, WriteMachine, WriteToSend};
 use a3_types::{Epoch, Key, NodeNum, Record, Trace};
 use smallvec::SmallVec;
 use tokio::time::Instant;
@@ -44,7 +44,7 @@ impl ActiveWrite {
         &mut self,
         tag: RequestTag,
         reply: &ReplicaResult,
-        reachability: ReachabilityOf<'_>,
+        reachability: ReachabilityFn<'_>,
     ) -> SmallVec<[WriteToSend; 4]> {
         debug_log::reply_received(
             tag.replying_node(),
@@ -56,12 +56,12 @@ impl ActiveWrite {
 
         let requests = match tag {
             RequestTag::Write { from, round } if round == self.round => {
-                self.machine.on_write(from, reply, reachability)
+                self.machine.on_write_reply(from, reply, reachability)
             }
             RequestTag::Hint { from, target, counts_toward_quorum, round }
                 if round == self.round =>
             {
-                self.machine.on_hint(from, target, counts_toward_quorum, reply, reachability)
+                self.machine.on_hint_reply(from, target, counts_toward_quorum, reply, reachability)
             }
             _ => return SmallVec::new(),
         };

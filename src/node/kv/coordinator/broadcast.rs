@@ -30,11 +30,11 @@ impl Coordinator {
         request: &ReplicaRequest,
         deadline: Instant,
     ) -> Broadcast<'_> {
-        self.broadcast_as(CallKind::Client, to, epoch, request, deadline)
+        self.broadcast_with_kind(CallKind::Client, to, epoch, request, deadline)
     }
 
     /// Like [`Self::broadcast`], with an explicit call kind.
-    pub(crate) fn broadcast_as(
+    pub(crate) fn broadcast_with_kind(
         &self,
         kind: CallKind,
         to: &[NodeNum],
@@ -62,7 +62,7 @@ impl Coordinator {
 
 impl Broadcast<'_> {
     /// Records whether a reply counts toward a majority, if the request is being traced.
-    pub(crate) fn trace_whether_counted(
+    pub(crate) fn trace_quorum_vote(
         &self,
         from: NodeNum,
         reply: &ReplicaResult,

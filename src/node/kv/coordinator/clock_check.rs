@@ -67,7 +67,7 @@ impl Coordinator {
                 WallClock::Unconfirmed => {}
             }
 
-            let agrees = |node| match clock.ahead_of_ms(node) {
+            let agrees = |node| match clock.offset_from_node_ms(node) {
                 Some(by_ms) => !exceeds_skew(&by_ms),
                 None => replied.contains(&node),
             };
@@ -79,7 +79,8 @@ impl Coordinator {
             // with our clock.
             let may_agree = |node| agrees(node) || pending.contains(&node);
             if let Some(failed) = self.predict_failure(placement, level, may_agree) {
-                let mut offsets = member_numbers(ring).filter_map(|node| clock.ahead_of_ms(node));
+                let mut offsets =
+                    member_numbers(ring).filter_map(|node| clock.offset_from_node_ms(node));
                 if let Some(by_ms) = offsets.find(exceeds_skew) {
                     return skew_error(by_ms);
                 }
@@ -111,7 +112,7 @@ impl Coordinator {
         member_numbers(ring)
             .filter(|node| *node != self.parts.me)
             .filter(|node| self.parts.health.reachability(*node) != Reachability::Disconnected)
-            .filter(|node| self.parts.clock.ahead_of_ms(*node).is_none())
+            .filter(|node| self.parts.clock.offset_from_node_ms(*node).is_none())
             .collect()
     }
 

@@ -152,12 +152,12 @@ impl ActiveImport {
             }
             // The imported tombstone says that this value has expired, but the exporting cluster's
             // clocks were ahead of ours. The value may be a lock, so keep it until it expires here.
-            Ordering::Less if self.is_expiry_of(existing) => Some(unchanged),
+            Ordering::Less if self.is_expiry_tombstone_of(existing) => Some(unchanged),
             Ordering::Less => None,
         }
     }
 
-    fn is_expiry_of(&self, value: &Record) -> bool {
+    fn is_expiry_tombstone_of(&self, value: &Record) -> bool {
         let tombstone = value.expiry_tombstone(&self.key);
         tombstone.is_some_and(|tombstone| tombstone.version == self.record.version)
     }
@@ -348,7 +348,7 @@ impl Coordinator {
             let mut terms = ImportOptions::at(import.record.written, wall_ms, may_have_created);
             // Only recent records may be stored as hints, and we cannot tell a record's age while
             // the hybrid clock is ahead of real time.
-            terms.hints &= self.parts.clock.hybrid_ahead_ms().is_none();
+            terms.hints &= self.parts.clock.excessive_hlc_lead_ms().is_none();
             let placement = ring.placement(ring.token(&import.key).slot());
             let mut machine = ImportMachine::new(Arc::clone(placement), &import.record, terms);
 
@@ -377,13 +377,13 @@ impl Coordinator {
                         break topology;
                     }
                     RequestEvent::Reply(RequestTag::Hint { from, target, .. }, reply) => {
-                        machine.on_hint(from, target, &reply, &reachability)
+                        machine.on_hint_reply(from, target, &reply, &reachability)
                     }
                     RequestEvent::Reply(tag, reply) => {
-                        machine.on_write(tag.replying_node(), &reply, &reachability)
+                        machine.on_write_reply(tag.replying_node(), &reply, &reachability)
                     }
                     RequestEvent::NodesTimedOut(silent) => {
-                        machine.on_silence(&silent, &reachability)
+                        machine.on_replica_timeout(&silent, &reachability)
                     }
                     RequestEvent::DeadlinePassed => {
                         return Err(import_failure(&machine, FailureKind::TimedOut));

@@ -154,7 +154,7 @@ impl RequestsInFlight {
                 if let Some(round) = inbox.round_recorder() {
                     for node in &silent {
                         round.recorder().record_peer_step(
-                            TraceStepKind::Silence,
+                            TraceStepKind::NoReply,
                             *node,
                             "slow",
                             "no reply yet",

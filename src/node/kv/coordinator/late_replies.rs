@@ -48,12 +48,12 @@ impl LateReplyQueue {
     }
 }
 
-/// A guard that hands its write over to [`LateReplies`] on drop, whether the write succeeded,
+/// A guard that hands its write over to [`LateReplyTracker`] on drop, whether the write succeeded,
 /// failed or was abandoned by the client. A write that definitely was not stored on any replica is
 /// discarded instead.
 pub(super) struct TrackedWrite<'a> {
     write: Option<ActiveWrite>,
-    late_replies: &'a LateReplies,
+    late_replies: &'a LateReplyTracker,
 }
 
 impl Deref for TrackedWrite<'_> {
@@ -81,12 +81,12 @@ impl Drop for TrackedWrite<'_> {
 }
 
 /// The writes that are still waiting for replies after the client's request has finished.
-pub(super) struct LateReplies {
+pub(super) struct LateReplyTracker {
     parts: NodeParts,
     queue: Mutex<LateReplyQueue>,
 }
 
-impl LateReplies {
+impl LateReplyTracker {
     pub(super) fn new(parts: &NodeParts) -> Self {
         Self { parts: parts.clone(), queue: Mutex::default() }
     }

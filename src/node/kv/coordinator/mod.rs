@@ -41,13 +41,13 @@ use crate::trace;
 pub(crate) use broadcast::Broadcast;
 pub use import::SkipReason;
 pub(crate) use import::{ActiveImport, ImportOutcome};
-use late_replies::LateReplies;
+use late_replies::LateReplyTracker;
 use metrics::Metrics;
 use recent_values::RecentValues;
 
 pub struct Coordinator {
     parts: NodeParts,
-    late_replies: Arc<LateReplies>,
+    late_replies: Arc<LateReplyTracker>,
     metrics: Metrics,
     recent_values: RecentValues,
     pub(crate) backpressure: Backpressure,
@@ -58,7 +58,7 @@ impl Coordinator {
     pub fn new(parts: &NodeParts) -> Arc<Self> {
         Arc::new(Self {
             parts: parts.clone(),
-            late_replies: Arc::new(LateReplies::new(parts)),
+            late_replies: Arc::new(LateReplyTracker::new(parts)),
             metrics: Metrics::new(),
             recent_values: RecentValues::new(parts.options.memory.range_bytes),
             backpressure: Backpressure::new(),

@@ -74,7 +74,7 @@ impl Coordinator {
         let to = replies.start(&self.reachability());
         let request =
             ReplicaRequest::Read { key: put.key.clone(), part: ReadPart::Version, hints: false };
-        self.trace_majority("read", placement, &to);
+        self.trace_majority_round("read", placement, &to);
         let mut round = self.broadcast(&to, ring.epoch(), &request, put.deadline);
 
         let failure = |replies: &Replies<PriorVersion>, kind| {
@@ -91,7 +91,7 @@ impl Coordinator {
             let Some((from, result)) = round.next_reply().await else {
                 return Err(failure(&replies, FailureKind::TimedOut));
             };
-            round.trace_whether_counted(from, &result, placement);
+            round.trace_quorum_vote(from, &result, placement);
             let reply = match result {
                 Ok(ReplicaReply::WrongEpoch { topology }) => {
                     return Ok(PriorReadOutcome::NewerTopology(topology));

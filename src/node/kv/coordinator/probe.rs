@@ -34,7 +34,7 @@ impl Coordinator {
                 if !self.parts.peers.is_connected(*node) {
                     self.parts.health.on_probe(*node, None);
                 } else if Some(node) == scheduled_peer
-                    || self.parts.health.is_in_doubt(*node)
+                    || self.parts.health.needs_more_probes(*node)
                     || unsampled.contains(node)
                 {
                     probes.push(self.probe(*node));

@@ -162,7 +162,7 @@ impl Coordinator {
                     requests
                 }
                 RequestEvent::NodesTimedOut(silent) => {
-                    read.machine.on_silence(&silent, &reachability)
+                    read.machine.on_replica_timeout(&silent, &reachability)
                 }
                 RequestEvent::DeadlinePassed if read.machine.on_deadline() == QuorumState::Met => {
                     return ReadOutcome::Finished(QuorumState::Met);
@@ -190,7 +190,7 @@ impl Coordinator {
             }
 
             let timeout = if read.machine.has_spare_replica() {
-                self.parts.health.timeout_with_spare(to)
+                self.parts.health.hedged_read_timeout(to)
             } else {
                 self.parts.health.timeout(to)
             };

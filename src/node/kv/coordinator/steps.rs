@@ -17,7 +17,7 @@ use crate::trace::{self, Recorder};
 
 impl Coordinator {
     /// Records the start of a round that is sent to `to` and needs a majority of home replicas.
-    pub(crate) fn trace_majority(&self, label: &str, placement: &Placement, to: &[NodeNum]) {
+    pub(crate) fn trace_majority_round(&self, label: &str, placement: &Placement, to: &[NodeNum]) {
         let Some(recorder) = trace::current_recorder() else { return };
         recorder.record_note(label, &describe_quorum(placement, Level::Linearizable));
         self.trace_skipped(&recorder, placement, to, &[]);

@@ -203,7 +203,7 @@ impl Coordinator {
         let placement = ring.placement(slot);
         let members_with_invalidated_acks =
             consensus::members_with_invalidated_acks(old_ring.topology(), ring.topology(), slot);
-        let requests = write.machine.move_to(
+        let requests = write.machine.switch_placement(
             Arc::clone(placement),
             &members_with_invalidated_acks,
             &self.reachability(),
@@ -275,7 +275,7 @@ impl Coordinator {
                 }
                 RequestEvent::Reply(tag, reply) => write.on_reply(tag, &reply, &reachability),
                 RequestEvent::NodesTimedOut(silent) => {
-                    write.machine.on_silence(&silent, &reachability)
+                    write.machine.on_replica_timeout(&silent, &reachability)
                 }
                 RequestEvent::DeadlinePassed => return WriteOutcome::TimedOut,
             };

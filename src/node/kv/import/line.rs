@@ -23,7 +23,7 @@ const RETRY_BACKOFF: Backoff =
     Backoff { initial_delay: Duration::from_millis(50), max_delay: Duration::from_secs(1) };
 
 /// How long after its bootstrap a cluster counts as new, in seconds.
-const NEW_CLUSTER_AGE_S: u64 = 24 * 60 * 60;
+const NEW_CLUSTER_AGE_S_MAX: u64 = 24 * 60 * 60;
 /// How far an import may advance the hybrid clock of a new cluster.
 const CLOCK_ADVANCE_MS_MAX: u64 = 366 * 24 * 60 * 60 * 1000;
 /// How far in the future a timestamp may be if the client is not an administrator. This allows for
@@ -61,7 +61,7 @@ impl Node {
             let delay = RETRY_BACKOFF.delay(attempts);
             // Check before every attempt, because the node may have learned that its clock is
             // wrong.
-            if let Some(refusal) = self.needs_admin(line, options) {
+            if let Some(refusal) = self.refusal_unless_admin(line, options) {
                 return Ok(LineResult::Refused(refusal));
             }
 
@@ -200,13 +200,13 @@ impl Node {
     }
 
     /// Returns a refusal if the line's version requires admin privileges that the client lacks.
-    pub fn needs_admin(&self, line: &ImportLine, options: Options) -> Option<LineRefusal> {
+    pub fn refusal_unless_admin(&self, line: &ImportLine, options: Options) -> Option<LineRefusal> {
         let ImportEntry::Exact { version, written, .. } = &line.entry else { return None };
         if options.is_admin || options.restamp {
             return None;
         }
         if version.rmw > RMW_COUNT_MAX {
-            return Some(LineRefusal::CountNeedsAdmin);
+            return Some(LineRefusal::VersionCounterNeedsAdmin);
         }
 
         let clock = &self.parts.clock;
@@ -245,7 +245,7 @@ impl Node {
 /// if the exporting cluster's clock was ahead. This cannot be undone, so it is allowed only in a
 /// newly created cluster.
 fn may_exceed_clock_skew(timestamp: Hlc, founded_s: u32, now: Hlc) -> bool {
-    u64::from(founded_s) + NEW_CLUSTER_AGE_S > now.ms() / 1000
+    u64::from(founded_s) + NEW_CLUSTER_AGE_S_MAX > now.ms() / 1000
         && timestamp.ms() <= now.ms() + CLOCK_ADVANCE_MS_MAX
 }
 
@@ -315,7 +315,7 @@ mod tests {
         );
         assert!(!may_exceed_clock_skew(
             ahead(3_600_000),
-            founded_s - NEW_CLUSTER_AGE_S as u32,
+            founded_s - NEW_CLUSTER_AGE_S_MAX as u32,
             now
         ));
         assert!(

@@ -117,7 +117,7 @@ pub enum LineRefusal {
         "its version has a conditional-write counter above one billion; import it as an \
          administrator, or with restamp=true"
     )]
-    CountNeedsAdmin,
+    VersionCounterNeedsAdmin,
     #[error("its expiry time is too far in the future")]
     ExpiryTooFar,
     #[error("its value is too large for the home replicas")]

@@ -197,12 +197,12 @@ impl RequestValidator<'_> {
         if !self.is_responsible_for(request, token) {
             return Err(Refusal::NotMember);
         }
-        if self.replica.parts.missed_slots(self.ring.topology()).contains(token.slot()) {
+        if self.replica.parts.slots_with_missed_purge(self.ring.topology()).contains(token.slot()) {
             return Err(Refusal::NotReady);
         }
         if request.is_write() && self.replica.parts.health.is_own_disk_frozen() {
             // Fail fast, so that the coordinator does not wait for this node.
-            return Err(Refusal::NotWriting);
+            return Err(Refusal::WritesStopped);
         }
 
         let timestamp = match request {
@@ -235,7 +235,7 @@ impl RequestValidator<'_> {
             ReplicaRequest::Hint { target, .. } => {
                 // A joining or leaving node may not be a member after the change, which would leave
                 // its hints stranded.
-                let is_transient = self.ring.topology().transient_member() == Some(me);
+                let is_transient = self.ring.topology().joining_or_leaving_member() == Some(me);
                 !is_transient && *target != me && placement.is_home(*target) && may_hold_hints()
             }
             ReplicaRequest::Read { hints: false, .. }

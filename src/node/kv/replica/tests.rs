@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use a3_ports::testing::ModelStore;
 use a3_ports::{CallKind, ReadPart, ReplicaCall};
-use a3_types::{Epoch, PendingChange, TopologyChange, Version, Writer};
+use a3_types::{Epoch, PendingChange, TopologyChange, Version, WriterId};
 
 use super::*;
 use crate::clock::NodeClock;
@@ -79,7 +79,7 @@ impl World {
 }
 
 fn record(key: &Key, hlc: Hlc, value: &'static [u8]) -> Record {
-    Record::new(key, Version::plain(hlc, Writer(2)), hlc, Content::value(value))
+    Record::new(key, Version::plain(hlc, WriterId(2)), hlc, Content::value(value))
 }
 
 fn write(key: &Key, ms: u64, value: &'static [u8]) -> ReplicaRequest {

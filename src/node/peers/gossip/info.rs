@@ -49,7 +49,7 @@ impl Gossip {
             info: 0,
         };
         let now = Instant::now();
-        let mut info = (self.own_info)(stamp);
+        let mut info = (self.build_own_info)(stamp);
 
         // For an important change, raise the version to the next multiple of
         // `STATE_CHANGE_INCREMENT`. That tells peers to fetch the report immediately.

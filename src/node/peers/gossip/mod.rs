@@ -38,7 +38,7 @@ use crate::shared::directory::Liveness;
 use crate::shared::event_log::EventKind;
 
 /// A member that gossip has not reported after this many intervals counts as down.
-const UNSEEN_INTERVALS_MAX: u32 = 10;
+const UNSEEN_INTERVALS_BEFORE_DOWN: u32 = 10;
 /// How many packets may be in flight. Further packets are dropped: gossip tolerates loss.
 const CONCURRENT_PACKETS: usize = 512;
 /// How long a stopping node waits for its leave messages to be delivered.
@@ -56,13 +56,13 @@ metrics::table! {
 }
 
 /// Builds this node's status report with the given version. Must not block or call into [`Gossip`].
-pub type OwnInfo = Box<dyn Fn(InfoVersion) -> NodeInfo + Send + Sync>;
+pub type BuildOwnInfoFn = Box<dyn Fn(InfoVersion) -> NodeInfo + Send + Sync>;
 
 struct GossipState {
     membership: Membership,
     timers: BTreeMap<(Instant, u64), Timer>,
     /// Breaks ties between timers that are due at the same instant.
-    timer_count: u64,
+    timer_sequence: u64,
     /// Set by [`Gossip::leave`] so that later packets are ignored. Handling one would make the
     /// state machine rejoin the cluster.
     has_left: bool,
@@ -72,8 +72,8 @@ struct GossipState {
 
 impl GossipState {
     fn schedule_timer(&mut self, deadline: Instant, timer: Timer) {
-        self.timer_count += 1;
-        self.timers.insert((deadline, self.timer_count), timer);
+        self.timer_sequence += 1;
+        self.timers.insert((deadline, self.timer_sequence), timer);
     }
 
     fn next_deadline(&self) -> Option<Instant> {
@@ -91,7 +91,7 @@ impl GossipState {
 pub struct Gossip {
     parts: NodeParts,
     identity: Identity,
-    own_info: OwnInfo,
+    build_own_info: BuildOwnInfoFn,
     machine: Mutex<GossipState>,
     published_info: Mutex<Option<info::PublishedInfo>>,
     /// Whether any member's address has changed since we last saved the addresses.
@@ -103,7 +103,7 @@ pub struct Gossip {
     pull_queued: Notify,
     last_refresh: Mutex<Option<Instant>>,
     /// Counts the packets in flight through its reference count: each packet holds a clone.
-    in_flight: Arc<()>,
+    packets_in_flight: Arc<()>,
     foreign_addresses: Arc<foreign::ForeignAddresses>,
     gauges: [(Liveness, Gauge); 3],
     packets_sent: Counter,
@@ -114,7 +114,7 @@ pub struct Gossip {
 
 impl Gossip {
     /// Creates the driver, which sends no announcements until [`Self::start`] is called.
-    pub fn new(parts: &NodeParts, own_info: OwnInfo) -> Arc<Self> {
+    pub fn new(parts: &NodeParts, own_info: BuildOwnInfoFn) -> Arc<Self> {
         let identity = parts.store.identity();
         let options = &parts.options;
         let me = GossipId {
@@ -133,11 +133,11 @@ impl Gossip {
         Arc::new(Self {
             identity,
             parts: parts.clone(),
-            own_info,
+            build_own_info: own_info,
             machine: Mutex::new(GossipState {
                 membership,
                 timers: BTreeMap::new(),
-                timer_count: 0,
+                timer_sequence: 0,
                 has_left: false,
                 unseen_members: BTreeMap::new(),
             }),
@@ -147,7 +147,7 @@ impl Gossip {
             timer_added: Notify::new(),
             pull_queued: Notify::new(),
             last_refresh: Mutex::default(),
-            in_flight: Arc::new(()),
+            packets_in_flight: Arc::new(()),
             foreign_addresses: Arc::default(),
             gauges: [gauge(Liveness::Alive), gauge(Liveness::Suspect), gauge(Liveness::Down)],
             packets_sent: packets("sent"),
@@ -242,11 +242,11 @@ impl Gossip {
 
     /// Sends a packet from a new task, or drops it if too many are in flight.
     fn send_in_background(&self, to: &str, packet: Bytes) {
-        if Arc::strong_count(&self.in_flight) > CONCURRENT_PACKETS {
+        if Arc::strong_count(&self.packets_in_flight) > CONCURRENT_PACKETS {
             return;
         }
 
-        let permit = self.in_flight.clone();
+        let permit = self.packets_in_flight.clone();
         let send = self.send(to, packet);
         self.parts.spawn.spawn(Box::pin(async move {
             send.await;
@@ -463,9 +463,10 @@ impl Gossip {
         members.filter(|m| m.node != self.identity.node).cloned().collect()
     }
 
-    /// Marks as down any member that gossip has not seen within [`UNSEEN_INTERVALS_MAX`] intervals.
+    /// Marks as down any member that gossip has not seen within [`UNSEEN_INTERVALS_BEFORE_DOWN`]
+    /// intervals.
     fn mark_unseen_as_down(&self) {
-        let limit = self.parts.options.gossip_interval * UNSEEN_INTERVALS_MAX;
+        let limit = self.parts.options.gossip_interval * UNSEEN_INTERVALS_BEFORE_DOWN;
         let unseen_members = &mut self.machine.lock().unseen_members;
         unseen_members.retain(|node, since| {
             let is_waiting = since.elapsed() < limit;
@@ -488,3 +489,7 @@ impl Gossip {
         count(Liveness::Alive) + count(Liveness::Suspect) == 0
     }
 }
+
+// Former names, kept for compatibility.
+#[doc(hidden)]
+pub use BuildOwnInfoFn as OwnInfo;

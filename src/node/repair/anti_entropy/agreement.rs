@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use a3_types::{Agreement, ChunkState, Epoch, NodeNum, PairConvergence};
+use a3_types::{ChunkState, Epoch, NodeNum, PairConvergence, SyncStatus};
 use parking_lot::Mutex;
 
 /// The latest result for each peer and chunk, kept in memory only. A new epoch invalidates it,
@@ -13,7 +13,7 @@ pub(super) struct AgreementHistory(Mutex<BTreeMap<(NodeNum, u8), AgreementEntry>
 #[derive(Clone, Copy, Debug)]
 struct AgreementEntry {
     epoch: Epoch,
-    agreement: Agreement,
+    agreement: SyncStatus,
     since_ms: u64,
     equal_up_to_ms: u64,
 }
@@ -22,7 +22,7 @@ struct AgreementEntry {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ChunkComparison {
     pub(super) epoch: Epoch,
-    pub(super) agreement: Agreement,
+    pub(super) agreement: SyncStatus,
     /// Whether this comparison found differences in the chunk and copied records to repair them.
     pub(super) was_repaired: bool,
     pub(super) now_ms: u64,
@@ -50,7 +50,7 @@ impl AgreementHistory {
         if was_repaired || entry.agreement != agreement {
             *entry = AgreementEntry { agreement, since_ms: now_ms, ..*entry };
         }
-        if agreement == Agreement::Equal {
+        if agreement == SyncStatus::Equal {
             entry.equal_up_to_ms = entry.equal_up_to_ms.max(up_to_ms);
         }
 
@@ -81,7 +81,7 @@ pub struct ConvergenceView {
 mod tests {
     use super::*;
 
-    fn comparison(agreement: Agreement, now_ms: u64) -> ChunkComparison {
+    fn comparison(agreement: SyncStatus, now_ms: u64) -> ChunkComparison {
         ChunkComparison {
             epoch: Epoch(1),
             agreement,
@@ -96,22 +96,22 @@ mod tests {
         let history = AgreementHistory::default();
         let record = |peer, comparison| history.record(NodeNum(peer), 3, comparison);
 
-        record(2, comparison(Agreement::Equal, 10));
-        let state = record(2, comparison(Agreement::Equal, 20));
+        record(2, comparison(SyncStatus::Equal, 10));
+        let state = record(2, comparison(SyncStatus::Equal, 20));
         assert_eq!((state.chunk, state.since_ms, state.equal_up_to_ms), (3, 10, 15));
 
-        let state = record(2, comparison(Agreement::Differs, 30));
+        let state = record(2, comparison(SyncStatus::Differs, 30));
         assert_eq!((state.since_ms, state.equal_up_to_ms), (30, 15));
 
-        let other = record(3, comparison(Agreement::Equal, 40));
+        let other = record(3, comparison(SyncStatus::Equal, 40));
         assert_eq!((other.since_ms, other.equal_up_to_ms), (40, 35));
 
         let repaired =
-            record(3, ChunkComparison { was_repaired: true, ..comparison(Agreement::Equal, 50) });
+            record(3, ChunkComparison { was_repaired: true, ..comparison(SyncStatus::Equal, 50) });
         assert_eq!((repaired.since_ms, repaired.equal_up_to_ms), (50, 45));
 
         let next =
-            record(3, ChunkComparison { epoch: Epoch(2), ..comparison(Agreement::Unknown, 60) });
+            record(3, ChunkComparison { epoch: Epoch(2), ..comparison(SyncStatus::Unknown, 60) });
         assert_eq!(
             (next.since_ms, next.equal_up_to_ms),
             (60, 0),

@@ -55,8 +55,8 @@ use task::RoundTask;
 
 /// Bounds for how long to wait before syncing with a peer that has come back. The delay lets hinted
 /// handoff go first, and its jitter keeps several nodes from sending the peer the same records.
-const PEER_RETURN_DELAY_MIN: Duration = Duration::from_secs(5);
-const PEER_RETURN_DELAY_MAX: Duration = Duration::from_secs(15);
+const RECOVERED_PEER_SYNC_DELAY_MIN: Duration = Duration::from_secs(5);
+const RECOVERED_PEER_SYNC_DELAY_MAX: Duration = Duration::from_secs(15);
 /// Timeout for a comparison of chunk hashes, whether it runs on this node or on a peer.
 const COMPARE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for a comparison that goes down to individual keys.
@@ -135,7 +135,7 @@ impl AntiEntropy {
                     next = Instant::now() + self.parts.with_jitter(interval);
                 }
                 () = returns.changed() => {
-                    sleep(self.peer_return_delay()).await;
+                    sleep(self.recovered_peer_sync_delay()).await;
                     let current = returns.get();
                     // Sync with every peer that came back, even one with a lower node number, which
                     // would normally start the round. A peer that has just restarted never saw us
@@ -169,9 +169,10 @@ impl AntiEntropy {
         Ok(())
     }
 
-    fn peer_return_delay(&self) -> Duration {
-        let spread_ms = (PEER_RETURN_DELAY_MAX - PEER_RETURN_DELAY_MIN).as_millis() as u64;
-        PEER_RETURN_DELAY_MIN + Duration::from_millis(self.parts.entropy.below(spread_ms))
+    fn recovered_peer_sync_delay(&self) -> Duration {
+        let spread_ms =
+            (RECOVERED_PEER_SYNC_DELAY_MAX - RECOVERED_PEER_SYNC_DELAY_MIN).as_millis() as u64;
+        RECOVERED_PEER_SYNC_DELAY_MIN + Duration::from_millis(self.parts.entropy.below(spread_ms))
     }
 
     /// Returns the members that share a slot with this node, in order.

@@ -42,7 +42,7 @@ const SCRUB_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 const SCRUB_RETRY_INTERVAL: Duration = Duration::from_secs(300);
 /// The pause after each slot is this multiple of the time spent scrubbing the slot, but at least
 /// [`PAUSE_MIN`].
-const PAUSE_FACTOR: u32 = 4;
+const PAUSE_TO_WORK_RATIO: u32 = 4;
 const PAUSE_MIN: Duration = Duration::from_millis(20);
 
 /// The damaged parts of a slot.
@@ -137,7 +137,7 @@ impl AntiEntropy {
                 Err(error) => result.read_error = Some(error),
             }
 
-            sleep((started_at.elapsed() * PAUSE_FACTOR).max(PAUSE_MIN)).await;
+            sleep((started_at.elapsed() * PAUSE_TO_WORK_RATIO).max(PAUSE_MIN)).await;
         }
         result
     }
@@ -172,7 +172,7 @@ impl AntiEntropy {
         let mut all_replied = true;
         let newest = NewestRecords::default();
         for (slot, leaves) in hashtree::group_by_slot(&leaves) {
-            all_replied &= self.exchange_with_all(ring, slot, &leaves, &newest).await;
+            all_replied &= self.exchange_with_all_replicas(ring, slot, &leaves, &newest).await;
         }
 
         if all_replied {
@@ -211,7 +211,7 @@ impl AntiEntropy {
 
     /// Syncs `leaves` with the other home replicas. Returns `false` if there are none, or if any of
     /// them failed.
-    async fn exchange_with_all(
+    async fn exchange_with_all_replicas(
         &self,
         ring: &Ring,
         slot: Slot,

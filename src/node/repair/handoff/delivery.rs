@@ -67,7 +67,7 @@ pub(super) struct HintDelivery<'a> {
     /// Replicas that are currently rejecting all writes.
     unavailable_replicas: BTreeSet<NodeNum>,
     /// Replicas with a full disk. They still accept tombstones, which help them free up space.
-    full_replicas: BTreeSet<NodeNum>,
+    replicas_with_full_disk: BTreeSet<NodeNum>,
     pub(super) result: DeliveryResult,
 }
 
@@ -97,7 +97,7 @@ impl<'a> HintDelivery<'a> {
             target,
             target_reachable,
             unavailable_replicas: BTreeSet::new(),
-            full_replicas: BTreeSet::new(),
+            replicas_with_full_disk: BTreeSet::new(),
             result: DeliveryResult::default(),
         }
     }
@@ -202,7 +202,7 @@ impl<'a> HintDelivery<'a> {
         };
 
         if !hint.record.is_tombstone() {
-            nodes.retain(|node| !self.full_replicas.contains(node));
+            nodes.retain(|node| !self.replicas_with_full_disk.contains(node));
         }
         nodes
     }
@@ -225,7 +225,7 @@ impl<'a> HintDelivery<'a> {
                 HintWriteResult::Unavailable
                     if reply == Ok(ReplicaReply::Refused(Refusal::DiskFull)) =>
                 {
-                    self.full_replicas.insert(node);
+                    self.replicas_with_full_disk.insert(node);
                     self.result.was_interrupted = true;
                 }
                 HintWriteResult::Unavailable => {

@@ -47,7 +47,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// triggers a check.
 const REROUTE_INTERVAL: Duration = Duration::from_secs(600);
 /// How often hints that are too old are dropped.
-const DROP_INTERVAL: Duration = Duration::from_secs(60);
+const DROP_OLD_HINTS_INTERVAL: Duration = Duration::from_secs(60);
 
 metrics::table! {
     HINTS_PENDING: Gauge = "a3_hints_pending",
@@ -93,7 +93,7 @@ impl Handoff {
         let mut running = RunningDeliveries::new();
         let mut last_sweeps = LastSweeps::default();
         let mut returns = self.parts.health.follow_recoveries();
-        let mut next_drop = Instant::now() + DROP_INTERVAL;
+        let mut next_drop = Instant::now() + DROP_OLD_HINTS_INTERVAL;
 
         loop {
             self.start_due_deliveries(&mut schedule, &mut running, &mut last_sweeps);
@@ -110,7 +110,7 @@ impl Handoff {
                 }
                 () = returns.changed() => {}
                 () = sleep_until(next_drop) => {
-                    next_drop = Instant::now() + DROP_INTERVAL;
+                    next_drop = Instant::now() + DROP_OLD_HINTS_INTERVAL;
                     self.drop_old_hints().await;
                 }
                 () = sleep_until(next_poll) => {}
@@ -206,7 +206,7 @@ impl Handoff {
     /// Drops hints older than the hint window, unless they counted toward a write's quorum. Does
     /// nothing while the clock is wrong, because all hints could then seem too old.
     async fn drop_old_hints(&self) {
-        if self.parts.clock.skewed_by_ms().is_some() {
+        if self.parts.clock.excessive_wall_skew_ms().is_some() {
             return;
         }
 

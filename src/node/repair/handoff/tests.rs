@@ -3,7 +3,7 @@
 use a3_ports::testing::ModelStore;
 use a3_ports::{Hint, PeerError, Refusal, ReplicaReply, ReplicaRequest};
 use a3_types::{
-    Content, Hlc, Key, PendingChange, Record, Slot, Topology, TopologyChange, Version, Writer,
+    Content, Hlc, Key, PendingChange, Record, Slot, Topology, TopologyChange, Version, WriterId,
 };
 
 use super::delivery::{HintWriteResult, classify_reply};
@@ -72,7 +72,7 @@ impl World {
 fn hint(name: &str, hlc: u64) -> Hint {
     let key = Key::new(name.to_owned()).unwrap();
     let record =
-        Record::new(&key, Version::plain(Hlc(hlc), Writer(1)), Hlc(hlc), Content::value("v"));
+        Record::new(&key, Version::plain(Hlc(hlc), WriterId(1)), Hlc(hlc), Content::value("v"));
     // Nodes 2 and 3 are the home replicas of this slot.
     let slot = Slot(3 * name.len() as u8 + 1);
     Hint { target: TARGET, slot, key, record, counted: false, kept_at_ms: WALL }
@@ -174,8 +174,10 @@ async fn only_uncounted_hints_are_dropped_after_the_hint_window() {
     world.store.put_hint(Hint { kept_at_ms: old, counted: true, ..hint("b", 1) });
     world.store.put_hint(hint("c", 1));
 
-    assert!(world.wait_for_hint_count(2).await <= DROP_INTERVAL + Duration::from_millis(5));
-    tokio::time::sleep(2 * DROP_INTERVAL).await;
+    assert!(
+        world.wait_for_hint_count(2).await <= DROP_OLD_HINTS_INTERVAL + Duration::from_millis(5)
+    );
+    tokio::time::sleep(2 * DROP_OLD_HINTS_INTERVAL).await;
     assert_eq!(world.store.hint_count(), 2);
 }
 

@@ -10,10 +10,10 @@
 
 use std::time::Duration;
 
-use a3_protocol::peers::timeline::Timeline;
+use a3_protocol::peers::timeline::ClockHistory;
 use a3_protocol::repair::purge::{RegisterRetention, seal_age_ms};
 use a3_protocol::topology::ring::Ring;
-use a3_types::{Features, Hlc, PurgeReply, PurgeStep, SlotSet};
+use a3_types::{FeatureLevel, Hlc, PurgeReply, PurgeStep, SlotSet};
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
@@ -24,12 +24,12 @@ use super::{Purge, STEP_TIMEOUT};
 #[derive(Debug)]
 pub(super) struct LowestClockHistory {
     started_at: Instant,
-    timeline: Timeline,
+    timeline: ClockHistory,
 }
 
 impl LowestClockHistory {
     pub(super) fn new() -> Self {
-        Self { started_at: Instant::now(), timeline: Timeline::default() }
+        Self { started_at: Instant::now(), timeline: ClockHistory::default() }
     }
 
     fn now_ms(&self) -> u64 {
@@ -43,7 +43,7 @@ impl Purge {
         let now_ms = self.parts.clock.median_time().earlier.ms();
         let clock_cutoff = Hlc::from_ms(now_ms.saturating_sub(age_ms));
 
-        let timestamps = self.passed_timestamps.lock();
+        let timestamps = self.lowest_clock_history.lock();
         match timestamps.now_ms().checked_sub(age_ms) {
             Some(then_ms) => timestamps.timeline.reading_at(then_ms).max(clock_cutoff),
             None => clock_cutoff,
@@ -52,7 +52,7 @@ impl Purge {
 
     /// Returns the cutoff for purging registers. A register is kept as long as the results stored
     /// under idempotency keys, plus the time that a request may spend in flight.
-    pub(super) fn register_age(&self) -> RegisterRetention {
+    pub(super) fn register_retention(&self) -> RegisterRetention {
         let retention_ms = self.parts.options.results_kept.as_millis() as u64;
         let in_flight_ms = seal_age_ms(self.grace_ms(), self.parts.clock.skew_max_ms());
         let promised_up_to = self.cutoff_for_age(retention_ms + in_flight_ms);
@@ -63,12 +63,12 @@ impl Purge {
     /// [`Self::cutoff_for_age`] can tell the age of timestamps that lie in the future.
     ///
     /// Does nothing unless this node's hybrid clock is well ahead of the median wall clock.
-    pub(super) async fn record_passed_timestamp(&self, ring: &Ring) {
+    pub(super) async fn record_lowest_clock(&self, ring: &Ring) {
         let clock = &self.parts.clock;
         let topology = ring.topology();
         let ahead_ms = clock.last().ms().saturating_sub(clock.median_time().earlier.ms());
         if Duration::from_millis(ahead_ms) <= self.attempt_interval()
-            || topology.features < Features::PURGE_WITH_CLOCK_AHEAD
+            || topology.features < FeatureLevel::PURGE_WITH_CLOCK_AHEAD
             || !topology.members.iter().all(|member| self.parts.health.is_reachable(member.node))
         {
             return;
@@ -89,7 +89,7 @@ impl Purge {
             lowest_clock = lowest_clock.min(now);
         }
 
-        let mut timestamps = self.passed_timestamps.lock();
+        let mut timestamps = self.lowest_clock_history.lock();
         let now_ms = timestamps.now_ms();
         timestamps.timeline.record(now_ms, lowest_clock);
     }

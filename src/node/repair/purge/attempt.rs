@@ -58,7 +58,7 @@ impl Purge {
         let mut attempt = Attempt::new(self, ring);
         attempt.drop_tombstones().await;
 
-        self.record_passed_timestamp(ring).await;
+        self.record_lowest_clock(ring).await;
         let seal_age_ms = purge::seal_age_ms(self.grace_ms(), self.parts.clock.skew_max_ms());
         let grace_cutoff = self.cutoff_for_age(self.grace_ms());
         let seal_cutoff = self.cutoff_for_age(seal_age_ms);
@@ -128,7 +128,7 @@ impl<'a> Attempt<'a> {
                 continue;
             }
 
-            match self.purge.complete_floors.lock().next(ring.epoch(), slot, &replies, cutoffs) {
+            match self.purge.replicated_floors.lock().next(ring.epoch(), slot, &replies, cutoffs) {
                 PurgeAction::Raise(floor) => {
                     self.candidate_slots.insert(slot, floor);
                 }
@@ -156,7 +156,7 @@ impl<'a> Attempt<'a> {
             replies.extend(self.send_batch(batch, &mut survey.failures, &step).await);
         }
 
-        let orphan_cutoff = self.purge.register_age().promised_up_to;
+        let orphan_cutoff = self.purge.register_retention().promised_up_to;
         for (_, reply) in replies {
             let PurgeReply::Surveyed { now, slots } = reply else { continue };
             for state in slots {
@@ -214,7 +214,7 @@ impl<'a> Attempt<'a> {
     ) -> BTreeSet<(Slot, NodeNum, Key)> {
         let step = |slots: &[Slot]| PurgeStep::Seal { slots: slot_set(slots), up_to: cutoff };
         let mut sealed_slots = slots.clone();
-        let replies = self.send_to_homes(&mut sealed_slots, step).await;
+        let replies = self.send_to_home_replicas(&mut sealed_slots, step).await;
         self.candidate_slots
             .retain(|slot, _| sealed_slots.contains_key(slot) || !slots.contains_key(slot));
 
@@ -389,7 +389,7 @@ impl<'a> Attempt<'a> {
         };
 
         let mut confirmed = floors.clone();
-        self.send_to_homes(&mut confirmed, step).await;
+        self.send_to_home_replicas(&mut confirmed, step).await;
         confirmed
     }
 
@@ -408,7 +408,7 @@ impl<'a> Attempt<'a> {
         };
         let mut confirmed: FloorsBySlot =
             requests.iter().map(|(slot, request)| (*slot, request.floor)).collect();
-        self.send_to_homes(&mut confirmed, step).await;
+        self.send_to_home_replicas(&mut confirmed, step).await;
 
         let mut pending = self.purge.pending_drops.lock();
         pending.requests.retain(|slot, request| confirmed.get(slot) != Some(&request.floor));
@@ -418,7 +418,7 @@ impl<'a> Attempt<'a> {
 
     /// Runs a step on the home replicas of `slots`, one batch at a time. Afterward, `slots`
     /// contains only the slots for which every replica completed the step.
-    async fn send_to_homes(
+    async fn send_to_home_replicas(
         &mut self,
         slots: &mut FloorsBySlot,
         step: impl Fn(&[Slot]) -> PurgeStep,

@@ -27,7 +27,9 @@ use a3_ports::metrics::{self, Counter, Gauge};
 use a3_ports::{PeerError, PeerReply, PeerRequest};
 use a3_protocol::repair::purge::ReplicatedFloors;
 use a3_protocol::topology::ring::Ring;
-use a3_types::{DropRequest, Epoch, Features, NodeNum, PurgeReply, PurgeStatus, PurgeStep, Slot};
+use a3_types::{
+    DropRequest, Epoch, FeatureLevel, NodeNum, PurgeReply, PurgeStatus, PurgeStep, Slot,
+};
 use parking_lot::Mutex;
 use tokio::sync::Mutex as AsyncMutex;
 use tokio::time::{Instant, sleep_until};
@@ -66,8 +68,8 @@ pub struct Purge {
     conditional_writes: Arc<ConditionalWrites>,
     anti_entropy: Arc<AntiEntropy>,
     attempt_lock: AsyncMutex<()>,
-    complete_floors: Mutex<ReplicatedFloors>,
-    passed_timestamps: Mutex<LowestClockHistory>,
+    replicated_floors: Mutex<ReplicatedFloors>,
+    lowest_clock_history: Mutex<LowestClockHistory>,
     pending_drops: Mutex<PendingDrops>,
     status: Mutex<PurgeStatus>,
     metrics: Metrics,
@@ -94,8 +96,8 @@ impl Purge {
             conditional_writes: Arc::clone(conditional),
             anti_entropy: Arc::clone(anti_entropy),
             attempt_lock: AsyncMutex::new(()),
-            complete_floors: Mutex::default(),
-            passed_timestamps: Mutex::new(LowestClockHistory::new()),
+            replicated_floors: Mutex::default(),
+            lowest_clock_history: Mutex::new(LowestClockHistory::new()),
             pending_drops: Mutex::default(),
             status: Mutex::default(),
             metrics: Metrics::new(),
@@ -184,13 +186,13 @@ impl Purge {
 
     /// Returns why this node currently cannot start a purge, or `None` if it can.
     fn blocked_reason(&self) -> Option<String> {
-        if self.parts.clock.skewed_by_ms().is_some() {
+        if self.parts.clock.excessive_wall_skew_ms().is_some() {
             // With a fast clock, the purge cutoff could lie in the future and block current writes.
             return Some("its clock is wrong".to_owned());
         }
 
-        if let Some(ahead_ms) = self.parts.clock.hybrid_ahead_ms()
-            && self.parts.routing.topology()?.features < Features::PURGE_WITH_CLOCK_AHEAD
+        if let Some(ahead_ms) = self.parts.clock.excessive_hlc_lead_ms()
+            && self.parts.routing.topology()?.features < FeatureLevel::PURGE_WITH_CLOCK_AHEAD
         {
             let ahead_s = ahead_ms / 1000;
             return Some(format!(

@@ -72,7 +72,7 @@ impl Purge {
             }
             PurgeStep::Raise { floors } => QueuedStep::RaiseFloors(store.raise_floors(floors)),
             PurgeStep::Drop { drops } => {
-                QueuedStep::DropTombstones(store.drop_tombstones(drops, self.register_age()))
+                QueuedStep::DropTombstones(store.drop_tombstones(drops, self.register_retention()))
             }
             PurgeStep::Status => {
                 return Err(PeerError::Protocol(

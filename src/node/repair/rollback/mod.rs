@@ -49,7 +49,7 @@ pub(crate) struct RollbackDetector {
     may_send_disk_marks: AtomicBool,
     /// Wakes the task that updates the identity file.
     disk_marks_compared: Notify,
-    rolled_back: Mutex<Option<RollbackEvidence>>,
+    rollback_evidence: Mutex<Option<RollbackEvidence>>,
     /// Set once the startup check has finished without finding a rollback.
     startup_check_passed: AtomicBool,
     restart_needed: watch::Sender<bool>,
@@ -65,7 +65,7 @@ impl RollbackDetector {
             disk_marks: Mutex::new(DiskMarkTracker::new(initial_mark)),
             may_send_disk_marks: AtomicBool::new(false),
             disk_marks_compared: Notify::new(),
-            rolled_back: Mutex::default(),
+            rollback_evidence: Mutex::default(),
             startup_check_passed: AtomicBool::new(false),
             restart_needed: watch::Sender::new(false),
         })
@@ -122,7 +122,7 @@ impl RollbackDetector {
 
     fn record_rollback(&self, rollback: RollbackEvidence) {
         let is_first = {
-            let mut known = self.rolled_back.lock();
+            let mut known = self.rollback_evidence.lock();
             let before = *known;
             // Remember the highest disk mark that any member has seen from us. If this node keeps
             // its instance ID, its disk mark must resume above that value.
@@ -144,7 +144,7 @@ impl RollbackDetector {
     /// Explains to the operator why the node is rejecting all requests, if a rollback is the cause.
     pub(crate) fn wait_reason(&self) -> Option<String> {
         let node = self.identity.node;
-        let rollback = *self.rolled_back.lock();
+        let rollback = *self.rollback_evidence.lock();
 
         match rollback {
             Some(rollback) => Some(format!(
@@ -185,7 +185,7 @@ impl RollbackDetector {
             }
 
             let rollback = {
-                let rolled_back = self.rolled_back.lock();
+                let rolled_back = self.rollback_evidence.lock();
                 let passed = rolled_back.is_none() && !self.needs_rollback_recheck();
                 self.startup_check_passed.store(passed, Ordering::SeqCst);
                 *rolled_back
@@ -229,7 +229,7 @@ impl RollbackDetector {
     pub(crate) async fn update_identity_loop(self: Arc<Self>) {
         loop {
             self.disk_marks_compared.notified().await;
-            let rollback = *self.rolled_back.lock();
+            let rollback = *self.rollback_evidence.lock();
             let is_due = rollback.is_some() || self.disk_marks.lock().is_checked_against_any_peer();
             let is_done = rollback.is_none() && self.may_send_disk_marks.load(Ordering::Relaxed);
             if !self.startup_check_passed.load(Ordering::SeqCst) || !is_due || is_done {

@@ -25,7 +25,7 @@ impl Bootstrap {
                 self.state.lock().discovery.solo_bootstrap_delay(&self.parts.options.seeds);
             if mode == JoinMode::Any && alone_after.is_some_and(|after| now >= after) {
                 let accepted = self.state.lock().accepted_proposal.clone();
-                return self.bootstrap_single(accepted).await;
+                return self.bootstrap_single_node(accepted).await;
             }
 
             let founders = self.state.lock().discovery.founders_to_propose(now);

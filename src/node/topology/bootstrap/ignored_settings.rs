@@ -44,7 +44,7 @@ pub(super) fn warnings(me: &Announcement, topology: &Topology) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use a3_types::{Features, NodeNum};
+    use a3_types::{FeatureLevel, NodeNum};
 
     use super::*;
     use crate::testing::fakes::topology;
@@ -62,7 +62,7 @@ mod tests {
             http_address: String::new(),
             cluster_size: 3,
             rf: 2,
-            features: Features::SUPPORTED,
+            features: FeatureLevel::SUPPORTED,
         };
         assert_eq!(warnings(&matching, &three), [""; 0]);
 

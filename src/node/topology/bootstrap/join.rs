@@ -44,7 +44,7 @@ struct Rejections {
     /// The topology of each member that no longer lists this node.
     topologies_without_us: Vec<Arc<Topology>>,
     /// The epoch of the newest topology that permits joining in the requested `JoinMode`.
-    allowed_epoch: Option<Epoch>,
+    newest_joinable_epoch: Option<Epoch>,
     /// The epoch of the newest topology that forbids joining in the requested `JoinMode`, and why.
     conflict: Option<(Epoch, BootstrapConflict)>,
 }
@@ -58,7 +58,7 @@ impl Rejections {
 
     fn into_reply(self) -> Result<JoinReply, BootstrapConflict> {
         if let Some((epoch, conflict)) = self.conflict
-            && Some(epoch) > self.allowed_epoch
+            && Some(epoch) > self.newest_joinable_epoch
         {
             return Err(conflict);
         }
@@ -121,7 +121,7 @@ impl Bootstrap {
                 JoinReply::Removed(topology) => {
                     let since = removed_since.get_or_insert_with(Instant::now);
                     if since.elapsed() >= REMOVAL_CONFIRMATION_DELAY {
-                        self.check_listed(&topology)?;
+                        self.check_still_member(&topology)?;
                     }
                     format!("this node is not listed as a member in epoch {}", topology.epoch)
                 }
@@ -261,7 +261,7 @@ impl Bootstrap {
                 rejections.add_conflict(epoch, conflict);
                 continue;
             }
-            rejections.allowed_epoch = rejections.allowed_epoch.max(Some(epoch));
+            rejections.newest_joinable_epoch = rejections.newest_joinable_epoch.max(Some(epoch));
 
             // A removed node must not ask to join, because it would be readmitted as a new member.
             if identity.cluster.is_some() && topology.member(self.own_announcement.node).is_none() {

@@ -45,7 +45,7 @@ const ANNOUNCE_DELAY_MS: u64 = 200;
 const ANNOUNCE_JITTER_MS: u64 = 300;
 /// The maximum extra delay between announcements in a large cluster. The delay grows by
 /// [`ANNOUNCE_DELAY_MS`] for every eight peers.
-const EXTRA_PAUSE_MS_MAX: u64 = 1_400;
+const ANNOUNCE_EXTRA_DELAY_MS_MAX: u64 = 1_400;
 
 /// Why the node could not start.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -180,7 +180,9 @@ impl Bootstrap {
         match identity.cluster {
             Some(cluster) if identity.rebuilding => self.rejoin(cluster).await,
             Some(cluster) => Err(BootstrapConflict::DatabaseLost { cluster }.into()),
-            None if self.parts.options.seeds.is_empty() => self.bootstrap_single(accepted).await,
+            None if self.parts.options.seeds.is_empty() => {
+                self.bootstrap_single_node(accepted).await
+            }
             None => self.discover(mode).await,
         }
     }
@@ -199,7 +201,7 @@ impl Bootstrap {
 
         // Check membership against the newer topology, because this node may have been removed, or
         // removed and added again, while it was down.
-        self.check_listed(&newer)?;
+        self.check_still_member(&newer)?;
         if stored_check.is_ok() {
             self.activate(Arc::new(stored)).await?;
         }
@@ -222,7 +224,7 @@ impl Bootstrap {
     /// we have heard from too few of them.
     fn majority_time_ms(&self, founders: &[Announcement]) -> Option<u64> {
         let others = founders.iter().filter(|founder| founder.node != self.own_announcement.node);
-        let known = others.filter_map(|other| self.parts.clock.ahead_of_ms(other.node));
+        let known = others.filter_map(|other| self.parts.clock.offset_from_node_ms(other.node));
         let mut behind_ms: Vec<i64> = known.chain([0]).collect();
         behind_ms.sort_unstable();
 
@@ -231,7 +233,7 @@ impl Bootstrap {
     }
 
     /// Bootstraps a single-node cluster, for a node that has no seeds other than itself.
-    async fn bootstrap_single(
+    async fn bootstrap_single_node(
         &self,
         accepted: Option<Arc<Topology>>,
     ) -> Result<(), BootstrapError> {
@@ -422,7 +424,7 @@ impl Bootstrap {
     ///
     /// # Errors
     /// Fails if the instance was removed or replaced.
-    pub(crate) fn check_listed(&self, topology: &Topology) -> Result<(), BootstrapConflict> {
+    pub(crate) fn check_still_member(&self, topology: &Topology) -> Result<(), BootstrapConflict> {
         bootstrap::check_may_serve(
             &self.own_announcement,
             Some(topology.cluster_id),
@@ -475,8 +477,8 @@ impl Bootstrap {
     /// Waits until it is time for the next round, or until another node sends us a topology.
     async fn wait_for_next_round(&self) {
         let mut epoch = self.parts.routing.follow_epoch();
-        let extra_ms =
-            (self.addresses().len() as u64 / 8 * ANNOUNCE_DELAY_MS).min(EXTRA_PAUSE_MS_MAX);
+        let extra_ms = (self.addresses().len() as u64 / 8 * ANNOUNCE_DELAY_MS)
+            .min(ANNOUNCE_EXTRA_DELAY_MS_MAX);
         let jitter_ms = self.parts.entropy.below(ANNOUNCE_JITTER_MS);
         let pause = Duration::from_millis(ANNOUNCE_DELAY_MS + extra_ms + jitter_ms);
         if self.parts.routing.ring().is_some() {

@@ -65,7 +65,7 @@ impl Bootstrap {
             discovery.expire_silent_peers(now);
             discovery.on_announcement(announcement, now);
         }
-        Ok(PeerReply::Announced { topology, heard: discovery.reply_to(from.node) })
+        Ok(PeerReply::Announced { topology, heard: discovery.announcements_for_reply(from.node) })
     }
 
     async fn handle_proposal(

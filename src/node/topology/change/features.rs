@@ -6,12 +6,12 @@
 
 use a3_ports::{PeerReply, PeerRequest, log};
 use a3_protocol::topology::consensus::with_features;
-use a3_types::{Features, Member, Topology};
+use a3_types::{FeatureLevel, Member, Topology};
 
 use super::{ChangeDriver, REQUEST_TIMEOUT};
 
 impl ChangeDriver {
-    pub(super) async fn raise_features(&self, topology: &Topology) {
+    pub(super) async fn raise_feature_level(&self, topology: &Topology) {
         let mut features = self.parts.options.features_offered();
         for member in topology.members.iter().filter(|member| member.node != self.parts.me) {
             if features > topology.features {
@@ -29,7 +29,7 @@ impl ChangeDriver {
 
     /// Asks a member for its feature level. Gossip is unreliable for this, because older releases
     /// drop the field when they relay a status report.
-    async fn fetch_features(&self, member: &Member) -> Option<Features> {
+    async fn fetch_features(&self, member: &Member) -> Option<FeatureLevel> {
         let request = PeerRequest::NodeInfo { digest: self.parts.directory.digest() };
         let reply = self.parts.call_member(member.node, request, REQUEST_TIMEOUT).await.ok()?;
         let PeerReply::NodeInfo { infos, .. } = reply else { return None };

@@ -23,7 +23,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use a3_ports::{PeerError, PeerReply, PeerRequest, log};
-use a3_protocol::peers::service::{Ability, ChangeCost};
+use a3_protocol::peers::service::{ChangeCost, ServiceLevel};
 use a3_protocol::topology::bootstrap::format_nodes;
 use a3_protocol::topology::change::{self, InvalidChange, TopologyRequest};
 use a3_protocol::topology::recovery;
@@ -95,9 +95,9 @@ impl ChangeDriver {
             let Some(ring) = ring.filter(|ring| self.is_driver(ring.topology())) else { continue };
 
             if ring.topology().moving.is_none() {
-                self.raise_features(ring.topology()).await;
+                self.raise_feature_level(ring.topology()).await;
             } else if self.all_caught_up(&ring).await
-                && self.access_tokens.hand_over(ring.topology()).await
+                && self.access_tokens.replicate_for_topology_change(ring.topology()).await
             {
                 self.complete_change(ring.topology()).await;
             }
@@ -120,7 +120,7 @@ impl ChangeDriver {
     }
 
     /// Returns the ring while a change is pending.
-    fn changing_ring(&self) -> Option<Arc<Ring>> {
+    fn ring_if_change_pending(&self) -> Option<Arc<Ring>> {
         self.parts.routing.ring().filter(|ring| ring.topology().moving.is_some())
     }
 
@@ -193,7 +193,7 @@ impl ChangeDriver {
 
     /// Returns the pending change and each member's progress, within about two seconds.
     pub(crate) async fn view(&self) -> Option<ChangeView> {
-        let ring = self.changing_ring()?;
+        let ring = self.ring_if_change_pending()?;
         let reports = self.collect_reports(&ring).await;
         let dead = |node| self.is_dead(&ring, node);
         progress::change_view(ring.topology(), reports, dead)
@@ -243,7 +243,7 @@ impl ChangeDriver {
         let members = topology.members.iter().map(|member| member.node);
         let unhealthy: Vec<_> = members
             .filter(|node| !states.not_ready.contains(node))
-            .filter(|node| self.ability(*node, states) < Ability::ServesWrites)
+            .filter(|node| self.service_level(*node, states) < ServiceLevel::ServesWrites)
             .collect();
         if unhealthy.is_empty() && !states.not_ready.is_empty() {
             return Err(InvalidChange::MembersNotReady {
@@ -261,14 +261,14 @@ impl ChangeDriver {
         states: &MemberStates,
     ) -> ChangeCost {
         let ring = |topology: &Topology| Ring::new(Arc::new(topology.clone()));
-        ChangeCost::compute(&ring(before), &ring(during), |node| self.ability(node, states))
+        ChangeCost::compute(&ring(before), &ring(during), |node| self.service_level(node, states))
     }
 
-    fn ability(&self, node: NodeNum, states: &MemberStates) -> Ability {
+    fn service_level(&self, node: NodeNum, states: &MemberStates) -> ServiceLevel {
         if states.down.contains(&node) || states.not_ready.contains(&node) {
-            return Ability::Unavailable;
+            return ServiceLevel::Unavailable;
         }
-        Ability::for_node(node, &self.parts.health.view())
+        ServiceLevel::for_node(node, &self.parts.health.view())
     }
 
     /// Finds the members that are down or not ready. Gossip often suspects a busy node briefly, so
@@ -302,7 +302,7 @@ impl ChangeDriver {
     /// # Errors
     /// See [`ChangeFailure`]. After `Undecided`, the change may have been aborted anyway.
     pub(crate) async fn abort(&self) -> Result<ChangeView, ChangeFailure> {
-        let ring = self.changing_ring().ok_or(ChangeFailure::NoPendingChange)?;
+        let ring = self.ring_if_change_pending().ok_or(ChangeFailure::NoPendingChange)?;
         if ring.topology().is_recovery() {
             return Err(InvalidChange::RecoveryNotAbortable.into());
         }
@@ -337,11 +337,11 @@ fn begin_removal(
     match change::begin_dead_member_removal(topology, node) {
         // Do not count rebuilding members as lost, because they may only be waiting for the dead
         // member to be removed.
-        Ok(_) if down.len() > 1 && recovery::is_needed_without(topology, down, &[]) => {
+        Ok(_) if down.len() > 1 && recovery::is_needed_if_members_lost(topology, down, &[]) => {
             Err(InvalidChange::NeedsRecovery(format_nodes(down)))
         }
         Err(InvalidChange::TooFew { rf, .. }) => {
-            let command = if recovery::is_needed_without(topology, down, not_ready) {
+            let command = if recovery::is_needed_if_members_lost(topology, down, not_ready) {
                 "a3 recover".to_owned()
             } else {
                 format!("a3 replace {node}")

@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use a3_ports::testing::ModelStore;
 use a3_ports::{NodeInfo, Spawn};
 use a3_types::{
-    Accepted, Ballot, Content, Epoch, Features, Hlc, IdempotencyHistory, InfoVersion, Key,
-    NodeState, OpId, Record, Register, Version, Writer,
+    Accepted, Ballot, Content, Epoch, FeatureLevel, Hlc, IdempotencyHistory, InfoVersion, Key,
+    NodeState, OpId, Record, Register, Version, WriterId,
 };
 use futures_util::FutureExt;
 use parking_lot::Mutex;
@@ -181,11 +181,11 @@ fn key(n: u16) -> Key {
 }
 
 fn record(key: &Key, hlc: u64) -> Record {
-    Record::new(key, Version::plain(Hlc(hlc), Writer(1)), Hlc(hlc), Content::value("v"))
+    Record::new(key, Version::plain(Hlc(hlc), WriterId(1)), Hlc(hlc), Content::value("v"))
 }
 
 fn register(key: &Key) -> Register {
-    let promised = Ballot { hlc: Hlc(9), writer: Writer(2) };
+    let promised = Ballot { hlc: Hlc(9), writer: WriterId(2) };
     let record = Some(record(key, 8));
     Register {
         promised,
@@ -266,7 +266,7 @@ fn info(me: NodeNum, epoch: Epoch) -> NodeInfo {
         hints: Vec::new(),
         requests_per_second: 0,
         p99_us: None,
-        features: Features::SUPPORTED,
+        features: FeatureLevel::SUPPORTED,
         health: Default::default(),
     }
 }

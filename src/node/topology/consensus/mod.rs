@@ -41,7 +41,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often to check for members that are down, newer epochs and abandoned proposals.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A proposal that is still undecided after this many checks is considered abandoned.
-const OPEN_VOTE_CHECKS_MAX: u32 = 3;
+const UNDECIDED_CHECKS_MAX: u32 = 3;
 
 /// The longest allowed gap between two checks that a member is down. During a longer gap, the
 /// member could have come back unnoticed, so its downtime is reset to zero.
@@ -110,7 +110,7 @@ impl TopologyConsensus {
                 _ = tick.tick() => {
                     self.update_down_members();
                     self.fetch_newer_topology().await;
-                    open_vote = self.check_open_vote(open_vote).await;
+                    open_vote = self.check_undecided_proposal(open_vote).await;
                 }
             }
         }
@@ -159,7 +159,7 @@ impl TopologyConsensus {
     }
 
     /// Whether every member has reported this epoch or a newer one.
-    pub(super) fn is_active_everywhere(&self, ring: &Ring) -> bool {
+    pub(super) fn is_adopted_by_all_members(&self, ring: &Ring) -> bool {
         let mut others = ring.topology().members.iter().filter(|m| m.node != self.parts.me);
         others.all(|m| {
             self.parts.directory.info(m.node).is_some_and(|info| info.epoch >= ring.epoch())
@@ -184,7 +184,7 @@ impl TopologyConsensus {
 
     /// Finishes a proposal that this node accepted but that has stayed undecided for too long,
     /// since its proposer may have died. Returns the state to pass to the next call.
-    async fn check_open_vote(
+    async fn check_undecided_proposal(
         &self,
         previous: Option<UndecidedProposal>,
     ) -> Option<UndecidedProposal> {
@@ -200,7 +200,7 @@ impl TopologyConsensus {
         };
         // Proceed only half of the time, so that members do not keep preempting each other's
         // ballots.
-        if undecided_checks >= OPEN_VOTE_CHECKS_MAX && self.parts.entropy.below(2) == 0 {
+        if undecided_checks >= UNDECIDED_CHECKS_MAX && self.parts.entropy.below(2) == 0 {
             self.finish_stale_proposal().await;
         }
         Some(UndecidedProposal { epoch: vote.epoch, undecided_checks })

@@ -109,7 +109,7 @@ impl TopologyConsensus {
 
     /// Records a data loss in the topology for every slot whose only replica was this node. Returns
     /// `false` if the vote was inconclusive and must be retried.
-    pub(crate) async fn record_only_copies_as_lost(&self) -> bool {
+    pub(crate) async fn record_unreplicated_slots_as_lost(&self) -> bool {
         let step = |current: &Topology| {
             let is_only_replica = |slot: &Slot| {
                 let replicas =

@@ -3,7 +3,7 @@
 use a3_ports::testing::ModelStore;
 use a3_ports::{Announcement, StoreError};
 use a3_protocol::topology::change::{self, TopologyRequest};
-use a3_types::{Features, Hlc, Writer};
+use a3_types::{FeatureLevel, Hlc, WriterId};
 use uuid::Uuid;
 
 use super::*;
@@ -30,12 +30,12 @@ fn newcomer(node: u16, instance: u128) -> Announcement {
         http_address: listed.http_address,
         cluster_size: 3,
         rf: 3,
-        features: Features::SUPPORTED,
+        features: FeatureLevel::SUPPORTED,
     }
 }
 
 fn ballot(hlc: u64) -> Ballot {
-    Ballot { hlc: Hlc(hlc), writer: Writer(2) }
+    Ballot { hlc: Hlc(hlc), writer: WriterId(2) }
 }
 
 #[tokio::test(start_paused = true)]

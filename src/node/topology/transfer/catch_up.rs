@@ -102,7 +102,7 @@ impl SlotTransfer {
             return Ok(());
         }
 
-        while !self.consensus.is_active_everywhere(ring) {
+        while !self.consensus.is_adopted_by_all_members(ring) {
             sleep(POLL_INTERVAL).await;
             if self.parts.routing.epoch() != ring.epoch() {
                 return Ok(());

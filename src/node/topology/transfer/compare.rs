@@ -42,14 +42,14 @@ impl SlotTransfer {
 
         ExistingRows {
             leaf_digests,
-            owns_rows: was_replica && is_serving,
+            was_already_replica: was_replica && is_serving,
             is_serving,
             differing_leaves: BTreeMap::new(),
             floor,
             initial_floor: floor,
             pruned_leaves: None,
             has_fetched: false,
-            requested_from_all: LeafSet::ALL,
+            leaves_requested_from_all_sources: LeafSet::ALL,
             received_tokens: BTreeSet::new(),
         }
     }
@@ -83,13 +83,13 @@ impl SlotTransfer {
         }
 
         if existing.has_rows() && !existing.differing_leaves.contains_key(&source) {
-            self.compare_with(ring, slot, source, existing).await?;
+            self.compare_with_source(ring, slot, source, existing).await?;
         }
         Ok(existing.leaves_to_fetch(source))
     }
 
     /// Asks the replica `source` which of its Merkle tree leaves differ from our existing rows.
-    pub(super) async fn compare_with(
+    pub(super) async fn compare_with_source(
         &self,
         ring: &Ring,
         slot: Slot,
@@ -141,14 +141,20 @@ impl SlotTransfer {
     /// After a fetch, drops the local rows below the purge floor that no source replica sent us. A
     /// member that serves the slot during the transfer calls this instead of
     /// [`Self::drop_rows_below_floor`].
-    pub(super) async fn drop_rows_no_source_sent(
+    pub(super) async fn drop_rows_absent_from_sources(
         &self,
         ring: &Ring,
         slot: Slot,
         existing: &ExistingRows,
     ) -> Result<(), StoreError> {
         if existing.drops_after_fetch() {
-            self.drop_rows_in_leaves(ring, slot, existing.requested_from_all, existing).await
+            self.drop_rows_in_leaves(
+                ring,
+                slot,
+                existing.leaves_requested_from_all_sources,
+                existing,
+            )
+            .await
         } else {
             Ok(())
         }
@@ -177,7 +183,7 @@ impl SlotTransfer {
                 self.parts.store.drop_records_below_floor(existing.floor, batch.to_vec()).await?;
         }
 
-        self.metrics.dropped.increment(dropped);
+        self.metrics.rows_dropped.increment(dropped);
         if dropped > 0 {
             log::debug!(
                 %slot,

@@ -54,7 +54,7 @@ pub(super) struct ExistingRows {
     /// The digests of the existing rows, leaf by leaf. `None` if there were no rows.
     pub(super) leaf_digests: Option<Vec<Digest>>,
     /// Whether this member was already a replica of the slot, in which case its rows must be kept.
-    pub(super) owns_rows: bool,
+    pub(super) was_already_replica: bool,
     /// Whether this member serves the slot during the transfer.
     pub(super) is_serving: bool,
     /// For each source, the leaves in which it differs from the existing rows.
@@ -68,7 +68,7 @@ pub(super) struct ExistingRows {
     /// Whether the fetch from at least one source has completed.
     pub(super) has_fetched: bool,
     /// The leaves that we requested from every source.
-    pub(super) requested_from_all: LeafSet,
+    pub(super) leaves_requested_from_all_sources: LeafSet,
     /// The tokens of all records received so far. Only tracked if rows are dropped after the fetch.
     pub(super) received_tokens: BTreeSet<Token>,
 }
@@ -85,13 +85,14 @@ impl ExistingRows {
 
     /// Whether obsolete local rows must be dropped after fetching from the sources.
     pub(super) fn drops_after_fetch(&self) -> bool {
-        self.has_rows() && self.is_serving && !self.owns_rows
+        self.has_rows() && self.is_serving && !self.was_already_replica
     }
 
     /// Records which leaves we request from a source replica. All other leaves are identical on
     /// both nodes, so they cannot contain rows that the source has purged.
     pub(super) fn on_request(&mut self, leaves: &LeafSet) {
-        self.requested_from_all = self.requested_from_all.intersection(leaves);
+        self.leaves_requested_from_all_sources =
+            self.leaves_requested_from_all_sources.intersection(leaves);
     }
 
     pub(super) fn on_received(&mut self, entries: &[(Token, SlotEntry)]) {

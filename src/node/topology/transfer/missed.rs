@@ -28,7 +28,7 @@ impl SlotTransfer {
         let mut epoch = self.parts.routing.follow_epoch();
         loop {
             if let Some((_, sources)) = self.missed_slot_sources() {
-                self.report_missed(&sources);
+                self.report_missed_purge(&sources);
                 while let Some((ring, sources)) = self.missed_slot_sources() {
                     self.fetch_missed_slots(&ring, sources).await;
                     sleep(Duration::from_millis(RETRY_DELAY_MS)).await;
@@ -51,7 +51,7 @@ impl SlotTransfer {
         (!sources.is_empty()).then_some((ring, sources))
     }
 
-    fn report_missed(&self, sources: &[(Slot, NodeNum)]) {
+    fn report_missed_purge(&self, sources: &[(Slot, NodeNum)]) {
         let slots: SlotSet = sources.iter().map(|(slot, _)| *slot).collect();
         let slots = pluralize(slots.count(), "slot");
         let text = format!("has missed a purge and is fetching {slots} from the other replicas");
@@ -67,7 +67,7 @@ impl SlotTransfer {
         for (slot, source) in sources {
             let Some(member) = ring.topology().member(source) else { continue };
             if failed_sources.contains(&source)
-                || !self.parts.missed_slots(ring.topology()).contains(slot)
+                || !self.parts.slots_with_missed_purge(ring.topology()).contains(slot)
             {
                 continue;
             }
@@ -95,9 +95,11 @@ impl SlotTransfer {
     ) -> Result<(), FetchError> {
         // Our rows may include purged values, so treat them as if they came from a backup.
         let existing = self.inspect_existing_rows(ring, slot, Floor::default()).await;
-        let mut existing = ExistingRows { owns_rows: false, ..existing };
+        let mut existing = ExistingRows { was_already_replica: false, ..existing };
         let floor = self.fetch_rows(ring, slot, source, &mut existing).await?;
-        self.drop_rows_no_source_sent(ring, slot, &existing).await.map_err(FetchError::Store)?;
+        self.drop_rows_absent_from_sources(ring, slot, &existing)
+            .await
+            .map_err(FetchError::Store)?;
 
         if self.parts.routing.epoch() != ring.epoch() {
             // The new topology may have dropped the slot, along with the rows we just fetched.

@@ -96,7 +96,7 @@ struct Metrics {
     slots: Gauge,
     entries_sent: Counter,
     entries_received: Counter,
-    dropped: Counter,
+    rows_dropped: Counter,
 }
 
 impl Metrics {
@@ -104,7 +104,12 @@ impl Metrics {
         let keys = |direction| metrics::counter(TRANSFER_KEYS, &[("direction", direction)]);
         let slots = metrics::gauge(TRANSFER_SLOTS, &[]);
         let dropped = metrics::counter(TRANSFER_DROPPED, &[]);
-        Self { slots, entries_sent: keys("sent"), entries_received: keys("received"), dropped }
+        Self {
+            slots,
+            entries_sent: keys("sent"),
+            entries_received: keys("received"),
+            rows_dropped: dropped,
+        }
     }
 }
 
@@ -159,7 +164,7 @@ impl SlotTransfer {
         log::info!("{} is fetching its slots from the other members", self.parts.me);
         let start_epoch = self.parts.routing.epoch();
         while !recovery::happened_between(start_epoch, self.parts.routing.epoch())
-            && !self.consensus.record_only_copies_as_lost().await
+            && !self.consensus.record_unreplicated_slots_as_lost().await
         {
             sleep(Duration::from_millis(RETRY_DELAY_MS)).await;
         }
@@ -310,7 +315,7 @@ impl SlotTransfer {
                     pending.step = FetchStep::Fetch;
                 }
                 FetchStep::Fetch if existing.is_floor_current() => {
-                    self.drop_rows_no_source_sent(ring, slot, &existing).await?;
+                    self.drop_rows_absent_from_sources(ring, slot, &existing).await?;
                     return Ok(true);
                 }
                 // A purge ran during the transfer, so more of the existing rows may be obsolete.
@@ -354,7 +359,7 @@ impl SlotTransfer {
             }
 
             let result = match pending.step {
-                FetchStep::Compare => self.compare_with(ring, slot, source, existing).await,
+                FetchStep::Compare => self.compare_with_source(ring, slot, source, existing).await,
                 FetchStep::Fetch => self.fetch_from(ring, slot, source, existing).await,
             };
             let reason = match result {
@@ -424,7 +429,7 @@ impl SlotTransfer {
     ) -> Result<(), StoreError> {
         let store = &self.parts.store;
         let is_missed = has_missed_purge(ring.topology(), &store.floor(slot), floor.written);
-        if floor == Floor::default() || (existing.owns_rows && is_missed) {
+        if floor == Floor::default() || (existing.was_already_replica && is_missed) {
             return Ok(());
         }
         store.raise_floors(vec![(slot, floor)]).await
@@ -463,7 +468,7 @@ impl SlotTransfer {
                 self.parts.store.merge_slot(verified).await.map_err(FetchError::Store)?;
             }
             if has_results {
-                self.fetch_results(ring, slot, source).await?;
+                self.fetch_idempotency_results(ring, slot, source).await?;
             }
 
             throttle.finish_step().await;
@@ -479,7 +484,7 @@ impl SlotTransfer {
     }
 
     /// Fetches from one source the results that are stored under idempotency keys in this slot.
-    async fn fetch_results(
+    async fn fetch_idempotency_results(
         &self,
         ring: &Ring,
         slot: Slot,

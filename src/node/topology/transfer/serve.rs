@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use a3_ports::{PeerError, PeerReply};
 use a3_protocol::topology::ring::Ring;
-use a3_types::limits::RESULTS_PAGE_MAX;
+use a3_types::limits::RESULTS_PER_PAGE_MAX;
 use a3_types::{CatchUpStatus, Epoch, Key, LeafSet, ResultId, Slot, StoredResult};
 use tokio::time::Instant;
 
@@ -37,14 +37,14 @@ impl SlotTransfer {
         let hints = self.parts.store.hint_totals().iter().map(|(_, totals)| totals.count).sum();
         let mut status = CatchUpStatus { hints, ..self.status.lock().report_for(epoch) };
         if is_leaving {
-            status.stuck = self.drain_reason(epoch);
+            status.stuck = self.drain_wait_reason(epoch);
         }
         Ok(PeerReply::CaughtUp(status))
     }
 
     /// Returns the reason why this member cannot leave yet, or `None` once its clients have had
     /// `DRAIN_TIME` to switch to other nodes. The first call in an epoch starts the timer.
-    fn drain_reason(&self, epoch: Epoch) -> Option<String> {
+    fn drain_wait_reason(&self, epoch: Epoch) -> Option<String> {
         let mut leaving = self.leaving_since.lock();
         leaving.take_if(|(leaving_epoch, _)| *leaving_epoch != epoch);
         let (_, since) = leaving.get_or_insert_with(|| (epoch, Instant::now()));
@@ -90,7 +90,7 @@ impl SlotTransfer {
 
         self.metrics.entries_sent.increment(entries.len() as u64);
         let has_results =
-            page.next.is_none() && !self.results_page(slot, None, 1).await?.is_empty();
+            page.next.is_none() && !self.idempotency_results_page(slot, None, 1).await?.is_empty();
         Ok(PeerReply::SlotPage { entries, floor: page.floor, next: page.next, has_results })
     }
 
@@ -105,12 +105,15 @@ impl SlotTransfer {
         after: Option<ResultId>,
     ) -> Result<PeerReply, PeerError> {
         match self.check_source(epoch, slot)? {
-            Ok(_) => self.results_page(slot, after, RESULTS_PAGE_MAX).await.map(PeerReply::Results),
+            Ok(_) => self
+                .idempotency_results_page(slot, after, RESULTS_PER_PAGE_MAX)
+                .await
+                .map(PeerReply::Results),
             Err(wrong_epoch) => Ok(wrong_epoch),
         }
     }
 
-    async fn results_page(
+    async fn idempotency_results_page(
         &self,
         slot: Slot,
         after: Option<ResultId>,
@@ -141,7 +144,7 @@ impl SlotTransfer {
         if !ring.placement(slot).is_home(self.parts.me) {
             return Err(refusal_error("it is not a replica of the requested slot".into()));
         }
-        if self.parts.missed_slots(ring.topology()).contains(slot) {
+        if self.parts.slots_with_missed_purge(ring.topology()).contains(slot) {
             return Err(refusal_error(
                 "it has missed a purge and must refetch the requested slot first".into(),
             ));

@@ -11,10 +11,10 @@ use std::time::Duration;
 
 use a3_ports::testing::ModelStore;
 use a3_ports::{CHANGES_MAX, PeerError, PeerReply, PeerRequest, RecordStore, ReplicaRequest};
-use a3_types::limits::CHANGES_PAGE_MAX;
+use a3_types::limits::CHANGES_PER_PAGE_MAX;
 use a3_types::{
     ChangeKind, ChangesRequest, Content, Epoch, Hlc, KeyChange, LogPosition, PendingChange, Record,
-    TopologyChange, Version, WatchFilter, Writer,
+    TopologyChange, Version, WatchFilter, WriterId,
 };
 use futures_util::{FutureExt, poll};
 use parking_lot::Mutex;
@@ -100,7 +100,7 @@ impl Cluster {
     fn put(&self, name: &str, version: u64) {
         let key = key(name);
         let ring = self.at(ONE).parts.routing.ring().unwrap();
-        let version = Version::plain(Hlc(version), Writer(1));
+        let version = Version::plain(Hlc(version), WriterId(1));
         let record = Record::new(&key, version, version.hlc, Content::value("v"));
         let homes = ring.placement(ring.token(&key).slot()).home_replicas();
         for home in homes.iter().filter(|n| !self.down.lock().contains(n)) {
@@ -439,7 +439,7 @@ async fn starting_watch_buffers_at_most_one_page_per_member() {
     let cluster = three_nodes(1);
     let mut watch = cluster.at(ONE).start_watch(CLIENT, Bytes::new(), None, soon()).await.unwrap();
     let cursor = watch.next(Instant::now()).await.unwrap().cursor.unwrap();
-    for n in 0..5 * CHANGES_PAGE_MAX {
+    for n in 0..5 * CHANGES_PER_PAGE_MAX {
         cluster.put(&format!("k{n}"), 2);
     }
 
@@ -453,6 +453,10 @@ async fn starting_watch_buffers_at_most_one_page_per_member() {
     let mut watch =
         cluster.at(ONE).start_watch(CLIENT, Bytes::new(), Some(&cursor), soon()).await.unwrap();
     let first = watch.next(Instant::now()).await.unwrap().changes.len();
-    assert_eq!(first + drain(&mut watch).await.len(), 5 * CHANGES_PAGE_MAX, "the watch continues");
+    assert_eq!(
+        first + drain(&mut watch).await.len(),
+        5 * CHANGES_PER_PAGE_MAX,
+        "the watch continues"
+    );
     cluster.tasks.crash();
 }

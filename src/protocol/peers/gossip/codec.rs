@@ -57,7 +57,7 @@ pub(super) enum WireError {
 struct InfoTable {
     own_id: GossipId,
     own_info_version: u64,
-    status_reports: BTreeMap<InstanceId, InfoVersion>,
+    info_versions: BTreeMap<InstanceId, InfoVersion>,
     /// The address that the last packet came from.
     sender_address: Option<Arc<str>>,
     received_info: ReceivedInfo,
@@ -80,7 +80,7 @@ impl GossipCodec {
         Self(Arc::new(Mutex::new(InfoTable {
             own_id,
             own_info_version: 0,
-            status_reports: BTreeMap::new(),
+            info_versions: BTreeMap::new(),
             sender_address: None,
             received_info: ReceivedInfo::default(),
         })))
@@ -111,20 +111,20 @@ impl InfoTable {
         if id.instance == self.own_id.instance {
             return self.own_info_version;
         }
-        self.status_reports
+        self.info_versions
             .get(&id.instance)
             .filter(|s| s.generation == id.generation)
             .map_or(0, |s| s.info)
     }
 
     fn record_version(&mut self, version: InfoVersion) {
-        let known = self.status_reports.get(&version.instance);
-        let has_capacity = known.is_some() || self.status_reports.len() < INFO_VERSIONS_MAX;
+        let known = self.info_versions.get(&version.instance);
+        let has_capacity = known.is_some() || self.info_versions.len() < INFO_VERSIONS_MAX;
         if version.instance != self.own_id.instance
             && has_capacity
             && known.is_none_or(|k| version.newer_than(k))
         {
-            self.status_reports.insert(version.instance, version);
+            self.info_versions.insert(version.instance, version);
             self.received_info.new_versions.push(version);
         }
     }

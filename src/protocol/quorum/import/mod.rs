@@ -58,7 +58,7 @@ use smallvec::SmallVec;
 
 use super::hints::{WriteHint, WriteHints};
 use super::replies::{QuorumState, Replies, Reply};
-use super::{Reachability, ReachabilityOf, WriteToSend};
+use super::{Reachability, ReachabilityFn, WriteToSend};
 use crate::topology::ring::{Placement, WriteSet};
 
 /// The maximum age of a record for which hints are sent. This is roughly as long as an import keeps
@@ -177,7 +177,7 @@ impl ImportMachine {
     }
 
     /// Sends the record to all connected home replicas.
-    pub fn start(&mut self, reachability: ReachabilityOf<'_>) -> SmallVec<[WriteToSend; 4]> {
+    pub fn start(&mut self, reachability: ReachabilityFn<'_>) -> SmallVec<[WriteToSend; 4]> {
         self.home_replies
             .send_to_home_replicas(reachability)
             .into_iter()
@@ -186,11 +186,11 @@ impl ImportMachine {
     }
 
     /// Handles a home replica's reply.
-    pub fn on_write(
+    pub fn on_write_reply(
         &mut self,
         from: NodeNum,
         reply: &ReplicaResult,
-        reachability: ReachabilityOf<'_>,
+        reachability: ReachabilityFn<'_>,
     ) -> SmallVec<[WriteToSend; 4]> {
         self.home_replies.on_reply(from, self.classify(reply));
         self.send_to_fallbacks(reachability)
@@ -223,24 +223,24 @@ impl ImportMachine {
     }
 
     /// Handles a fallback's reply.
-    pub fn on_hint(
+    pub fn on_hint_reply(
         &mut self,
         from: NodeNum,
         target: NodeNum,
         reply: &ReplicaResult,
-        reachability: ReachabilityOf<'_>,
+        reachability: ReachabilityFn<'_>,
     ) -> SmallVec<[WriteToSend; 4]> {
         self.hints.on_reply(from, target, true, reply);
         self.send_to_fallbacks(reachability)
     }
 
     /// Handles home replicas that have timed out.
-    pub fn on_silence(
+    pub fn on_replica_timeout(
         &mut self,
         silent: &[NodeNum],
-        reachability: ReachabilityOf<'_>,
+        reachability: ReachabilityFn<'_>,
     ) -> SmallVec<[WriteToSend; 4]> {
-        self.home_replies.on_silence(|node| silent.contains(&node));
+        self.home_replies.mark_overdue(|node| silent.contains(&node));
         self.send_to_fallbacks(reachability)
     }
 
@@ -354,7 +354,7 @@ impl ImportMachine {
     /// majority.
     fn send_to_fallbacks(
         &mut self,
-        reachability: ReachabilityOf<'_>,
+        reachability: ReachabilityFn<'_>,
     ) -> SmallVec<[WriteToSend; 4]> {
         let mut requests = SmallVec::new();
         let expects_majority = self
@@ -384,7 +384,7 @@ impl ImportMachine {
     }
 
     /// Returns the first reachable fallback that has neither received nor refused one of our hints.
-    fn choose_fallback(&self, reachability: ReachabilityOf<'_>) -> Option<NodeNum> {
+    fn choose_fallback(&self, reachability: ReachabilityFn<'_>) -> Option<NodeNum> {
         self.placement().fallbacks.iter().copied().find(|&node| {
             !self.hints.has_refused(node)
                 && !self.hints.sent_hints.iter().any(|hint| hint.holder == node)

@@ -60,7 +60,7 @@ fn state_with_terms(replies: &[ReplicaResult], terms: ImportOptions) -> ImportSt
 
     for (home, reply) in homes.iter().zip(replies) {
         assert_eq!(machine.state(), ImportState::Waiting);
-        assert!(machine.on_write(n(*home), reply, &all_up).is_empty());
+        assert!(machine.on_write_reply(n(*home), reply, &all_up).is_empty());
     }
     machine.state()
 }
@@ -135,7 +135,7 @@ fn import_reports_different_content_under_the_same_version() {
             ImportMachine::new(placement(&[&[1, 2, 3]], &[4]), &imported_record(), RECENT);
         machine.start(&all_up);
         for (node, reply) in [(3, other), (1, fresh()), (2, lost())] {
-            assert!(machine.on_write(n(node), &reply, &all_up).is_empty(), "{reply:?}");
+            assert!(machine.on_write_reply(n(node), &reply, &all_up).is_empty(), "{reply:?}");
         }
         assert_eq!(machine.state(), ImportState::ValueConflict);
     }
@@ -148,7 +148,7 @@ fn import_reports_different_content_under_the_same_version() {
     let of_tombstone = |by: &Record| {
         let mut machine = ImportMachine::new(placement(&[&[1]], &[]), &tombstone, RECENT);
         machine.start(&all_up);
-        machine.on_write(
+        machine.on_write_reply(
             n(1),
             &Ok(ReplicaReply::Superseded {
                 by: a3_types::RecordSummary::from_record(by, later.written),
@@ -190,7 +190,7 @@ fn old_record_needs_a_majority_of_its_home_replicas() {
         ImportMachine::new(placement(&[&[1, 2]], &[3]), &imported_record(), old_record_terms);
     machine.start(&reachability);
 
-    assert!(machine.on_write(n(1), &fresh(), &reachability).is_empty());
+    assert!(machine.on_write_reply(n(1), &fresh(), &reachability).is_empty());
     assert_eq!(machine.state(), ImportState::Failed);
 
     let written = a3_types::Hlc::from_ms(500);
@@ -217,8 +217,8 @@ fn permanent_rejection_by_a_majority_ends_the_import() {
     machine.start(&all_up);
     assert!(!machine.failed_only_from_full_disks());
 
-    machine.on_write(n(1), &full, &all_up);
-    machine.on_write(n(2), &fresh(), &all_up);
+    machine.on_write_reply(n(1), &full, &all_up);
+    machine.on_write_reply(n(2), &fresh(), &all_up);
     assert!(machine.failed_only_from_full_disks());
     assert!(machine.has_stored());
     assert_eq!(
@@ -234,16 +234,16 @@ fn import_waits_for_all_replicas_except_silent_ones() {
     machine.start(&all_up);
 
     for node in [1, 2] {
-        machine.on_write(n(node), &fresh(), &all_up);
+        machine.on_write_reply(n(node), &fresh(), &all_up);
     }
     assert_eq!(machine.state(), ImportState::Waiting, "the third may be below its floor");
 
     let mut late = machine.clone();
-    late.on_write(n(3), &below(), &all_up);
+    late.on_write_reply(n(3), &below(), &all_up);
     assert_eq!(late.state(), ImportState::Decided(ImportVerdict::Older { take_back: true }));
 
     assert!(
-        machine.on_silence(&[n(3)], &all_up).is_empty(),
+        machine.on_replica_timeout(&[n(3)], &all_up).is_empty(),
         "a majority has the record, so no hint is sent"
     );
     assert_eq!(machine.state(), ImportState::Decided(ImportVerdict::Stored));
@@ -264,7 +264,7 @@ fn hint_is_sent_only_after_a_home_replica_has_the_record() {
             "no hint before a reply"
         );
 
-        let requests = machine.on_write(n(1), &reply, &reachability);
+        let requests = machine.on_write_reply(n(1), &reply, &reachability);
         assert_eq!(requests.to_vec(), if hinted { vec![hint] } else { vec![] }, "{reply:?}");
         if !hinted {
             assert_eq!(machine.state(), ImportState::Failed);
@@ -273,9 +273,11 @@ fn hint_is_sent_only_after_a_home_replica_has_the_record() {
         assert_eq!(machine.state(), ImportState::Waiting);
 
         // The first fallback rejects the hint, and the next one stores it.
-        let next = machine.on_hint(n(3), n(2), &refused(Refusal::HintsFull), &reachability);
+        let next = machine.on_hint_reply(n(3), n(2), &refused(Refusal::HintsFull), &reachability);
         assert_eq!(next.to_vec(), [WriteToSend::Hint { to: n(4), target: n(2), counted: true }]);
-        assert!(machine.on_hint(n(4), n(2), &Ok(ReplicaReply::Hinted), &reachability).is_empty());
+        assert!(
+            machine.on_hint_reply(n(4), n(2), &Ok(ReplicaReply::Hinted), &reachability).is_empty()
+        );
         let expected =
             if machine.has_stored() { ImportVerdict::Stored } else { ImportVerdict::Unchanged };
         assert_eq!(machine.state(), ImportState::Decided(expected));
@@ -289,12 +291,16 @@ fn copy_and_hint_of_one_home_replica_count_once() {
     let reachability = down(&[3]);
     machine.start(&reachability);
 
-    machine.on_write(n(1), &fresh(), &reachability);
-    assert_eq!(machine.on_silence(&[n(2)], &reachability).len(), 1, "there is one fallback");
-    machine.on_hint(n(4), n(2), &Ok(ReplicaReply::Hinted), &reachability);
+    machine.on_write_reply(n(1), &fresh(), &reachability);
+    assert_eq!(
+        machine.on_replica_timeout(&[n(2)], &reachability).len(),
+        1,
+        "there is one fallback"
+    );
+    machine.on_hint_reply(n(4), n(2), &Ok(ReplicaReply::Hinted), &reachability);
     assert_eq!(machine.state(), ImportState::Decided(ImportVerdict::Stored));
 
-    machine.on_write(n(2), &fresh(), &reachability);
+    machine.on_write_reply(n(2), &fresh(), &reachability);
     assert_eq!(
         (machine.acked(), machine.state()),
         (vec![n(1), n(2)], ImportState::Decided(ImportVerdict::Stored))
@@ -308,16 +314,16 @@ fn moving_slot_needs_the_record_in_both_write_sets() {
     machine.start(&all_up);
 
     for node in [1, 2, 3] {
-        machine.on_write(n(node), &fresh(), &all_up);
+        machine.on_write_reply(n(node), &fresh(), &all_up);
     }
-    machine.on_silence(&[n(4), n(5)], &all_up);
+    machine.on_replica_timeout(&[n(4), n(5)], &all_up);
     assert_eq!(
         machine.state(),
         ImportState::Waiting,
         "only one replica of the second set has the record"
     );
 
-    machine.on_write(n(5), &same(), &all_up);
+    machine.on_write_reply(n(5), &same(), &all_up);
     assert_eq!(machine.state(), ImportState::Decided(ImportVerdict::Stored));
 }
 
@@ -336,7 +342,7 @@ proptest! {
         let first = order.index(homes.len());
         for at in (0..homes.len()).map(|i| (i + first) % homes.len()) {
             prop_assert_eq!(machine.state(), ImportState::Waiting);
-            machine.on_write(n(homes[at]), &given[at], &all_up);
+            machine.on_write_reply(n(homes[at]), &given[at], &all_up);
         }
 
         let count = |which: &[usize]| replies.iter().filter(|at| which.contains(at)).count();

@@ -33,7 +33,7 @@ use smallvec::SmallVec;
 
 use crate::peers::health_view::ClusterHealthView;
 use crate::quorum::replies::{QuorumState, Replies, Reply};
-use crate::quorum::{Reachability, ReachabilityOf};
+use crate::quorum::{Reachability, ReachabilityFn};
 use crate::topology::ring::{Placement, WriteSet};
 
 /// A read request that the driver must send.
@@ -104,7 +104,7 @@ impl ReadMachine {
     pub fn start(
         &mut self,
         health_view: &ClusterHealthView,
-        reachability: ReachabilityOf<'_>,
+        reachability: ReachabilityFn<'_>,
     ) -> SmallVec<[ReadToSend; 4]> {
         let mut homes = self.placement().home_replicas();
         health_view.order_for_reads(&mut homes);
@@ -131,7 +131,7 @@ impl ReadMachine {
         &mut self,
         from: NodeNum,
         result: ReplicaResult,
-        reachability: ReachabilityOf<'_>,
+        reachability: ReachabilityFn<'_>,
     ) -> SmallVec<[ReadToSend; 4]> {
         if self.fetching_from == Some(from) {
             self.fetching_from = None;
@@ -178,12 +178,12 @@ impl ReadMachine {
     }
 
     /// Handles nodes that have timed out, by asking others instead.
-    pub fn on_silence(
+    pub fn on_replica_timeout(
         &mut self,
         silent: &[NodeNum],
-        reachability: ReachabilityOf<'_>,
+        reachability: ReachabilityFn<'_>,
     ) -> SmallVec<[ReadToSend; 4]> {
-        self.replies.on_silence(|node| silent.contains(&node));
+        self.replies.mark_overdue(|node| silent.contains(&node));
         if let Some(node) = self.fetching_from.take_if(|node| silent.contains(node)) {
             // It is safe to discard this node's reply. If its version was ever acknowledged or
             // read, a majority has it, so another replica will report it too.
@@ -195,7 +195,7 @@ impl ReadMachine {
     /// Handles the deadline. A read that has met its level succeeds, even if the client asked to
     /// see every copy and some are still missing.
     pub fn on_deadline(&mut self) -> QuorumState {
-        self.replies.on_silence(|_| true);
+        self.replies.mark_overdue(|_| true);
         self.state()
     }
 
@@ -345,7 +345,7 @@ impl ReadMachine {
     /// Returns the next node to ask, and whether it is a home replica. The order is: reachable home
     /// replicas, reachable fallbacks, slow or unresponsive home replicas, and finally slow or
     /// unresponsive fallbacks.
-    fn next_node(&self, reachability: ReachabilityOf<'_>) -> Option<(NodeNum, bool)> {
+    fn next_node(&self, reachability: ReachabilityFn<'_>) -> Option<(NodeNum, bool)> {
         if let Some(home) = self.uncontacted_nodes(&self.candidates).next() {
             return Some((home, true));
         }
@@ -371,7 +371,7 @@ impl ReadMachine {
     /// Asks more nodes, and fetches the newest record if only its version is known.
     fn follow_up_requests(
         &mut self,
-        reachability: ReachabilityOf<'_>,
+        reachability: ReachabilityFn<'_>,
     ) -> SmallVec<[ReadToSend; 4]> {
         let mut requests = self.query_more_replicas(reachability);
         if self.fetching_from.is_none() && !self.has_newest_record() {
@@ -388,7 +388,7 @@ impl ReadMachine {
     /// Asks more nodes until enough replies are expected.
     fn query_more_replicas(
         &mut self,
-        reachability: ReachabilityOf<'_>,
+        reachability: ReachabilityFn<'_>,
     ) -> SmallVec<[ReadToSend; 4]> {
         let mut requests = SmallVec::new();
         while self.needs_more_replies() {

@@ -255,7 +255,7 @@ fn fallbacks_alone_return_records_but_cannot_prove_absence() {
     // The state machine waits for a home replica that timed out, and its late reply counts.
     let mut late = machine(&[1, 2], &[3, 4], Level::Quorum);
     late.start(&ClusterHealthView::new(n(3)), &down(&[1]));
-    assert_eq!(late.on_silence(&nodes(&[2]), &down(&[1])).as_slice(), [from_fallback(4)]);
+    assert_eq!(late.on_replica_timeout(&nodes(&[2]), &down(&[1])).as_slice(), [from_fallback(4)]);
     late.on_reply(n(3), record_reply(None), &down(&[1]));
     late.on_reply(n(4), record_reply(None), &down(&[1]));
     assert_eq!(late.state(), QuorumState::Waiting);
@@ -273,8 +273,8 @@ fn read_asks_another_node_if_a_replica_is_silent() {
     let mut machine = machine(&[1, 2, 3], &[4], Level::Quorum);
     machine.start(&ClusterHealthView::new(n(1)), &all_up);
 
-    assert_eq!(machine.on_silence(&nodes(&[2]), &all_up).as_slice(), [version_request(3)]);
-    assert_eq!(machine.on_silence(&nodes(&[3]), &all_up).as_slice(), [from_fallback(4)]);
+    assert_eq!(machine.on_replica_timeout(&nodes(&[2]), &all_up).as_slice(), [version_request(3)]);
+    assert_eq!(machine.on_replica_timeout(&nodes(&[3]), &all_up).as_slice(), [from_fallback(4)]);
 
     machine.on_reply(n(1), record_reply(None), &all_up);
     machine.on_reply(n(2), version_reply(None), &all_up);
@@ -293,7 +293,7 @@ fn timed_out_fetch_is_abandoned_for_other_replicas() {
         [record_request(2)]
     );
 
-    assert_eq!(machine.on_silence(&nodes(&[2]), &all_up).as_slice(), [version_request(3)]);
+    assert_eq!(machine.on_replica_timeout(&nodes(&[2]), &all_up).as_slice(), [version_request(3)]);
     machine.on_reply(n(3), version_reply(Some(version(5, 1))), &all_up);
     assert_eq!(machine.state(), QuorumState::Met);
     assert_eq!(machine.record().map(|r| r.version), Some(version(5, 1)));
@@ -310,7 +310,7 @@ fn timed_out_fetch_is_awaited_if_no_other_replica_is_left() {
         machine.on_reply(n(2), version_reply(stored), &all_up).as_slice(),
         [record_request(2)]
     );
-    assert!(machine.on_silence(&nodes(&[1, 2]), &all_up).is_empty());
+    assert!(machine.on_replica_timeout(&nodes(&[1, 2]), &all_up).is_empty());
     assert_eq!(machine.state(), QuorumState::Waiting);
 
     machine.on_reply(n(1), record_reply(stored), &all_up);

@@ -6,22 +6,22 @@
 //! ```
 //! # use a3_protocol::quorum::{Reachability, WriteMachine, WriteState};
 //! # use a3_protocol::topology::ring::Placement;
-//! # use a3_types::{Hlc, Level, NodeNum, ReplicaReply, Version, Writer};
+//! # use a3_types::{Hlc, Level, NodeNum, ReplicaReply, Version, WriterId};
 //! let [n1, n2, n3] = [1, 2, 3].map(NodeNum);
 //! let mut placement = Placement::default();
 //! placement.write_sets.push(vec![n1, n2, n3].into());
 //! let all_up = |_| Reachability::Reachable;
 //!
 //! // The write goes to all three replicas.
-//! let version = Version::plain(Hlc::from_ms(1_000), Writer(1));
+//! let version = Version::plain(Hlc::from_ms(1_000), WriterId(1));
 //! let mut write = WriteMachine::plain(placement.into(), Level::Quorum, version);
 //! assert_eq!(write.start(&all_up).len(), 3);
 //!
 //! // One acknowledgement is not enough, but two are. Nobody waits for n2.
 //! let stored = Ok(ReplicaReply::Stored { replaced: None });
-//! write.on_write(n1, &stored, &all_up);
+//! write.on_write_reply(n1, &stored, &all_up);
 //! assert_eq!(write.state(), WriteState::Waiting);
-//! write.on_write(n3, &stored, &all_up);
+//! write.on_write_reply(n3, &stored, &all_up);
 //! assert_eq!(write.state(), WriteState::Met);
 //! ```
 //!
@@ -58,7 +58,7 @@ use smallvec::SmallVec;
 
 use super::hints::{WriteHint, WriteHints};
 use super::replies::{QuorumState, Replies, Reply};
-use crate::quorum::{Reachability, ReachabilityOf};
+use crate::quorum::{Reachability, ReachabilityFn};
 use crate::topology::ring::{Placement, WriteSet};
 
 /// A request that the driver must send.
@@ -99,9 +99,9 @@ enum WriteRound {
     /// The first attempt at an unconditional write.
     First,
     /// The second attempt at an unconditional write, with a newer timestamp.
-    Second,
+    Restamped,
     /// A write whose timestamp was chosen after reading a majority of the home replicas.
-    Ordered,
+    Linearizable,
     /// Copies an existing record to the replicas that lack it. If the record is a tombstone, a
     /// replica that has already purged it counts as up to date.
     WriteBack { tombstone: bool },
@@ -146,7 +146,7 @@ impl WriteMachine {
     /// `live_before` says whether that read found a live value.
     pub fn linearizable(placement: Arc<Placement>, version: Version, live_before: bool) -> Self {
         Self {
-            round: WriteRound::Ordered,
+            round: WriteRound::Linearizable,
             had_live_value: live_before,
             ..Self::plain(placement, Level::Linearizable, version)
         }
@@ -189,7 +189,7 @@ impl WriteMachine {
     /// Starts the round by sending the write to all reachable home replicas. Replicas that timed
     /// out recently are included only if the quorum needs them. If no quorum is possible, nothing
     /// is sent.
-    pub fn start(&mut self, reachability: ReachabilityOf<'_>) -> SmallVec<[WriteToSend; 4]> {
+    pub fn start(&mut self, reachability: ReachabilityFn<'_>) -> SmallVec<[WriteToSend; 4]> {
         let without_last_resort = |node| match reachability(node) {
             Reachability::LastResort => Reachability::Disconnected,
             state => state,
@@ -197,7 +197,7 @@ impl WriteMachine {
         let mut requests = SmallVec::new();
 
         // The first pass leaves out replicas that timed out recently. The second includes them.
-        for homes in [&without_last_resort as ReachabilityOf<'_>, reachability] {
+        for homes in [&without_last_resort as ReachabilityFn<'_>, reachability] {
             requests.extend(
                 self.home_replies
                     .send_to_home_replicas(homes)
@@ -217,22 +217,22 @@ impl WriteMachine {
     }
 
     /// Handles a home replica's reply to `Write`.
-    pub fn on_write(
+    pub fn on_write_reply(
         &mut self,
         from: NodeNum,
         reply: &ReplicaResult,
-        reachability: ReachabilityOf<'_>,
+        reachability: ReachabilityFn<'_>,
     ) -> SmallVec<[WriteToSend; 4]> {
         let reply = match reply {
             // The normal case: the record is on disk.
             Ok(ReplicaReply::Stored { replaced }) => {
-                self.record_replaced(replaced.as_ref());
+                self.note_replaced_record(replaced.as_ref());
                 ACKED
             }
             // The replica already has this write or a newer one. In the first round, the other
             // write may only look newer because our clock is behind, so we need a higher timestamp.
             Ok(ReplicaReply::Superseded { by }) => {
-                self.record_replaced(Some(by));
+                self.note_replaced_record(Some(by));
                 let own = by.version.has_same_base_write(&self.version);
                 if own || self.round != WriteRound::First {
                     ACKED
@@ -256,7 +256,7 @@ impl WriteMachine {
         self.send_to_fallbacks(reachability)
     }
 
-    fn record_replaced(&mut self, seen: Option<&RecordSummary>) {
+    fn note_replaced_record(&mut self, seen: Option<&RecordSummary>) {
         let own = |s: &RecordSummary| {
             s.version.has_same_base_write(&self.version)
                 || s.version.has_same_base_write(&self.first_version)
@@ -265,13 +265,13 @@ impl WriteMachine {
     }
 
     /// Handles a fallback's reply to `Hint`.
-    pub fn on_hint(
+    pub fn on_hint_reply(
         &mut self,
         from: NodeNum,
         target: NodeNum,
         counted: bool,
         reply: &ReplicaResult,
-        reachability: ReachabilityOf<'_>,
+        reachability: ReachabilityFn<'_>,
     ) -> SmallVec<[WriteToSend; 4]> {
         self.maybe_stored |= reply.as_ref().err().is_some_and(PeerError::may_have_executed);
         self.hints.on_reply(from, target, counted, reply);
@@ -279,12 +279,12 @@ impl WriteMachine {
     }
 
     /// Handles home replicas that have timed out, by sending hints for them to fallbacks.
-    pub fn on_silence(
+    pub fn on_replica_timeout(
         &mut self,
         silent: &[NodeNum],
-        reachability: ReachabilityOf<'_>,
+        reachability: ReachabilityFn<'_>,
     ) -> SmallVec<[WriteToSend; 4]> {
-        self.home_replies.on_silence(|node| silent.contains(&node));
+        self.home_replies.mark_overdue(|node| silent.contains(&node));
         self.send_to_fallbacks(reachability)
     }
 
@@ -299,7 +299,7 @@ impl WriteMachine {
         // timestamp is above every strict write that has completed.
         if self.round == WriteRound::First
             && let Some(above) = self.superseding_timestamp()
-            && (self.majority_replied_now()
+            && (self.majority_replied_this_round()
                 || !self.home_replies.any(|reply| *reply == Reply::Pending))
         {
             return WriteState::Restamp { above };
@@ -314,7 +314,9 @@ impl WriteMachine {
         };
         let is_other_copy =
             |hint: &WriteHint| !self.home_replies.get(hint.target).is_some_and(may_have_copy);
-        if self.has_enough_copies(may_have_copy, is_other_copy) || self.awaits_last_rejections() {
+        if self.has_enough_copies(may_have_copy, is_other_copy)
+            || self.should_await_remaining_rejections()
+        {
             WriteState::Waiting
         } else {
             WriteState::Failed
@@ -325,22 +327,22 @@ impl WriteMachine {
     pub fn restart(
         &mut self,
         version: Version,
-        reachability: ReachabilityOf<'_>,
+        reachability: ReachabilityFn<'_>,
     ) -> SmallVec<[WriteToSend; 4]> {
-        self.majority_replied = self.majority_replied && self.majority_replied_now();
+        self.majority_replied = self.majority_replied && self.majority_replied_this_round();
         self.version = version;
-        self.round = WriteRound::Second;
+        self.round = WriteRound::Restamped;
         self.restart_round(|_, _| false, reachability)
     }
 
     /// Sends the write to the replicas of a newer topology, under the same version. Earlier
     /// acknowledgements still count, except those of `excluded`: these nodes may have lost the
     /// write.
-    pub fn move_to(
+    pub fn switch_placement(
         &mut self,
         to: Arc<Placement>,
         excluded: &[NodeNum],
-        reachability: ReachabilityOf<'_>,
+        reachability: ReachabilityFn<'_>,
     ) -> SmallVec<[WriteToSend; 4]> {
         self.home_replies.placement = Arc::clone(&to);
         self.restart_round(
@@ -352,7 +354,7 @@ impl WriteMachine {
     fn restart_round(
         &mut self,
         keep_reply: impl Fn(NodeNum, &Reply<WriteReply>) -> bool,
-        reachability: ReachabilityOf<'_>,
+        reachability: ReachabilityFn<'_>,
     ) -> SmallVec<[WriteToSend; 4]> {
         self.maybe_stored = self.maybe_stored();
         self.home_replies.retain(keep_reply);
@@ -362,7 +364,7 @@ impl WriteMachine {
 
     /// Whether a write that has run into full disks should wait for the remaining replicas. If they
     /// reject it too, the client can be told that nothing was written.
-    fn awaits_last_rejections(&self) -> bool {
+    fn should_await_remaining_rejections(&self) -> bool {
         self.failed_only_from_full_disks()
             && self.has_pending_replies()
             && self.home_replies.is_rejected_by_all() != Some(false)
@@ -390,7 +392,7 @@ impl WriteMachine {
         self.home_replies.get(node) == Some(&ACKED)
     }
 
-    fn majority_replied_now(&self) -> bool {
+    fn majority_replied_this_round(&self) -> bool {
         self.home_replies.state() == QuorumState::Met
     }
 
@@ -415,7 +417,7 @@ impl WriteMachine {
     pub fn uncounted_hints(
         &self,
         me: NodeNum,
-        reachability: ReachabilityOf<'_>,
+        reachability: ReachabilityFn<'_>,
     ) -> SmallVec<[WriteToSend; 4]> {
         let has_no_hint =
             |n: NodeNum| !self.hints.sent_hints.iter().any(|h| h.target == n && h.is_stored);
@@ -512,7 +514,7 @@ impl WriteMachine {
     /// Returns the reachable fallbacks in order, without those that rejected a hint.
     fn fallbacks<'a>(
         &'a self,
-        reachability: ReachabilityOf<'a>,
+        reachability: ReachabilityFn<'a>,
     ) -> impl Iterator<Item = NodeNum> + 'a {
         self.fallbacks_matching(move |n| reachability(n) == Reachability::Reachable)
     }
@@ -532,7 +534,7 @@ impl WriteMachine {
     /// as counting toward the quorum only when necessary, because such hints never expire.
     fn send_to_fallbacks(
         &mut self,
-        reachability: ReachabilityOf<'_>,
+        reachability: ReachabilityFn<'_>,
     ) -> SmallVec<[WriteToSend; 4]> {
         let mut requests = SmallVec::new();
         if !self.level.counts_fallbacks() || !self.home_replies.any(Reply::needs_fallback) {
@@ -582,7 +584,7 @@ impl WriteMachine {
         &self,
         target: NodeNum,
         counted: bool,
-        reachability: ReachabilityOf<'_>,
+        reachability: ReachabilityFn<'_>,
     ) -> Option<NodeNum> {
         // Prefer a fallback that does not hold a hint for this write yet, because two hints on the
         // same node count as only one copy.

@@ -28,10 +28,10 @@ fn two_of_two_acks_meet_quorum_strictly() {
     let mut machine = machine(&[1, 2], &[3], Level::Quorum);
     assert_eq!(machine.start(&all_up).as_slice(), [write(1), write(2)]);
 
-    machine.on_write(n(1), &stored(None), &all_up);
+    machine.on_write_reply(n(1), &stored(None), &all_up);
     assert_eq!(machine.state(), WriteState::Waiting);
 
-    machine.on_write(n(2), &stored(None), &all_up);
+    machine.on_write_reply(n(2), &stored(None), &all_up);
     assert_eq!(machine.state(), WriteState::Met);
     assert!(machine.is_strict());
     assert!(machine.has_created_key());
@@ -43,8 +43,8 @@ fn unreachable_replica_gets_a_counted_hint_immediately() {
     let mut machine = machine(&[1, 2], &[3], Level::Quorum);
     assert_eq!(machine.start(&down(&[2])).as_slice(), [write(1), hint(3, 2, true)]);
 
-    machine.on_write(n(1), &stored(None), &all_up);
-    machine.on_hint(n(3), n(2), true, &HINTED, &all_up);
+    machine.on_write_reply(n(1), &stored(None), &all_up);
+    machine.on_hint_reply(n(3), n(2), true, &HINTED, &all_up);
     assert_eq!(machine.state(), WriteState::Met);
     assert!(!machine.is_strict());
     assert_eq!(machine.stored_hints().collect::<Vec<_>>(), [(n(2), n(3))]);
@@ -68,7 +68,7 @@ fn write_at_one_needs_one_copy_and_hints_the_other_replica() {
     let mut machine = machine(&[1, 2], &[], Level::One);
     assert_eq!(machine.start(&down(&[2])).as_slice(), [write(1)]);
 
-    machine.on_write(n(1), &stored(None), &all_up);
+    machine.on_write_reply(n(1), &stored(None), &all_up);
     assert_eq!(machine.state(), WriteState::Met);
     assert!(!machine.is_strict());
     assert_eq!(machine.uncounted_hints(n(1), &all_up).as_slice(), [hint(1, 2, false)]);
@@ -79,8 +79,8 @@ fn coordinator_with_a_copy_keeps_the_hint_if_there_is_no_fallback() {
     let holder = |fallbacks: &[u16], me| {
         let mut machine = machine(&[1, 2, 3], fallbacks, Level::Linearizable);
         machine.start(&down(&[3]));
-        machine.on_write(n(1), &stored(None), &all_up);
-        machine.on_write(n(2), &stored(None), &all_up);
+        machine.on_write_reply(n(1), &stored(None), &all_up);
+        machine.on_write_reply(n(2), &stored(None), &all_up);
         machine.uncounted_hints(n(me), &all_up).to_vec()
     };
 
@@ -93,17 +93,17 @@ fn coordinator_with_a_copy_keeps_the_hint_if_there_is_no_fallback() {
 fn acknowledgement_of_a_replaced_instance_does_not_count() {
     let mut machine = machine(&[1, 2, 3], &[], Level::Quorum);
     machine.start(&all_up);
-    machine.on_write(n(1), &stored(None), &all_up);
-    machine.on_write(n(2), &Err(PeerError::Lost), &all_up);
+    machine.on_write_reply(n(1), &stored(None), &all_up);
+    machine.on_write_reply(n(2), &Err(PeerError::Lost), &all_up);
 
     assert_eq!(
-        machine.move_to(placement(&[&[1, 2, 3]], &[]), &nodes(&[1]), &all_up).as_slice(),
+        machine.switch_placement(placement(&[&[1, 2, 3]], &[]), &nodes(&[1]), &all_up).as_slice(),
         [1, 2, 3].map(write)
     );
 
-    machine.on_write(n(2), &stored(None), &all_up);
+    machine.on_write_reply(n(2), &stored(None), &all_up);
     assert_eq!(machine.state(), WriteState::Waiting);
-    machine.on_write(n(3), &stored(None), &all_up);
+    machine.on_write_reply(n(3), &stored(None), &all_up);
     assert_eq!(machine.state(), WriteState::Met);
 }
 
@@ -112,17 +112,17 @@ fn superseded_write_is_restamped_after_a_majority_replied() {
     let mut machine = machine(&[1, 2, 3], &[4], Level::Quorum);
     machine.start(&all_up);
 
-    machine.on_write(n(1), &superseded(version(20, 2)), &all_up);
+    machine.on_write_reply(n(1), &superseded(version(20, 2)), &all_up);
     assert_eq!(machine.state(), WriteState::Waiting);
-    machine.on_write(n(2), &stored(None), &all_up);
+    machine.on_write_reply(n(2), &stored(None), &all_up);
     assert_eq!(machine.state(), WriteState::Restamp { above: Hlc(20) });
 
     let again = machine.restart(version(21, 1), &all_up);
     assert_eq!(again.len(), 3);
 
     // In the second round, `Superseded` is an acknowledgement.
-    machine.on_write(n(1), &superseded(version(30, 2)), &all_up);
-    machine.on_write(n(3), &stored(Some(summary(version(10, 1), true))), &all_up);
+    machine.on_write_reply(n(1), &superseded(version(30, 2)), &all_up);
+    machine.on_write_reply(n(3), &stored(Some(summary(version(10, 1), true))), &all_up);
     assert_eq!(machine.state(), WriteState::Met);
     assert!(machine.is_strict());
     assert_eq!(machine.version(), version(21, 1));
@@ -133,9 +133,9 @@ fn write_to_two_replicas_is_restamped_after_both_replied() {
     let mut machine = machine(&[1, 2], &[], Level::Quorum);
     machine.start(&all_up);
 
-    machine.on_write(n(1), &superseded(version(20, 2)), &all_up);
+    machine.on_write_reply(n(1), &superseded(version(20, 2)), &all_up);
     assert_eq!(machine.state(), WriteState::Waiting);
-    machine.on_write(n(2), &superseded(version(30, 2)), &all_up);
+    machine.on_write_reply(n(2), &superseded(version(30, 2)), &all_up);
     assert_eq!(machine.state(), WriteState::Restamp { above: Hlc(30) });
 }
 
@@ -144,9 +144,9 @@ fn write_with_a_majority_of_acks_is_not_restamped() {
     let mut machine = machine(&[1, 2, 3], &[], Level::Quorum);
     machine.start(&all_up);
 
-    machine.on_write(n(1), &stored(None), &all_up);
-    machine.on_write(n(2), &stored(None), &all_up);
-    machine.on_write(n(3), &superseded(version(20, 2)), &all_up);
+    machine.on_write_reply(n(1), &stored(None), &all_up);
+    machine.on_write_reply(n(2), &stored(None), &all_up);
+    machine.on_write_reply(n(3), &superseded(version(20, 2)), &all_up);
     assert_eq!(machine.state(), WriteState::Met);
 }
 
@@ -155,12 +155,12 @@ fn write_restamped_without_a_majority_is_not_strict() {
     let mut machine = machine(&[1, 2], &[3], Level::Quorum);
     machine.start(&down(&[2]));
 
-    machine.on_write(n(1), &superseded(version(20, 2)), &all_up);
+    machine.on_write_reply(n(1), &superseded(version(20, 2)), &all_up);
     assert_eq!(machine.state(), WriteState::Restamp { above: Hlc(20) });
 
     machine.restart(version(21, 1), &all_up);
-    machine.on_write(n(1), &stored(None), &all_up);
-    machine.on_write(n(2), &stored(None), &all_up);
+    machine.on_write_reply(n(1), &stored(None), &all_up);
+    machine.on_write_reply(n(2), &stored(None), &all_up);
     assert_eq!(machine.state(), WriteState::Met);
     assert!(!machine.is_strict());
 }
@@ -170,9 +170,9 @@ fn replica_that_already_has_the_write_counts_as_an_ack() {
     let mut machine = machine(&[1, 2], &[], Level::Quorum);
     machine.start(&all_up);
 
-    machine.on_write(n(1), &superseded(version(10, 1)), &all_up);
+    machine.on_write_reply(n(1), &superseded(version(10, 1)), &all_up);
     let built_on_it = a3_types::Version { rmw: 2, ..version(10, 1) };
-    machine.on_write(n(2), &superseded(built_on_it), &all_up);
+    machine.on_write_reply(n(2), &superseded(built_on_it), &all_up);
     assert_eq!(machine.state(), WriteState::Met);
     assert!(machine.has_created_key());
 }
@@ -184,11 +184,11 @@ fn write_below_the_floor_is_restamped_once_and_then_fails() {
     let mut machine = machine(&[1], &[], Level::Quorum);
     machine.start(&all_up);
 
-    machine.on_write(n(1), &below, &all_up);
+    machine.on_write_reply(n(1), &below, &all_up);
     assert_eq!(machine.state(), WriteState::Restamp { above: Hlc(40) });
 
     machine.restart(version(41, 1), &all_up);
-    machine.on_write(n(1), &below, &all_up);
+    machine.on_write_reply(n(1), &below, &all_up);
     assert_eq!(machine.state(), WriteState::Failed);
 }
 
@@ -197,16 +197,16 @@ fn silent_replica_and_its_hint_count_once() {
     let mut machine = machine(&[1, 2, 3], &[4, 5], Level::Quorum);
     machine.start(&all_up);
 
-    machine.on_write(n(1), &Err(PeerError::Unreachable), &all_up);
-    let requests = machine.on_silence(&nodes(&[2]), &all_up);
+    machine.on_write_reply(n(1), &Err(PeerError::Unreachable), &all_up);
+    let requests = machine.on_replica_timeout(&nodes(&[2]), &all_up);
     // With two of three replicas gone, a hint must count. So the hint for n1 is promoted.
     assert_eq!(requests.as_slice(), [hint(4, 1, true), hint(5, 2, true)]);
 
-    machine.on_hint(n(5), n(2), true, &HINTED, &all_up);
-    machine.on_write(n(2), &stored(None), &all_up);
+    machine.on_hint_reply(n(5), n(2), true, &HINTED, &all_up);
+    machine.on_write_reply(n(2), &stored(None), &all_up);
     assert_eq!(machine.state(), WriteState::Waiting, "n2 and the hint for n2 are one copy");
 
-    machine.on_hint(n(4), n(1), true, &HINTED, &all_up);
+    machine.on_hint_reply(n(4), n(1), true, &HINTED, &all_up);
     assert_eq!(machine.state(), WriteState::Met);
     assert_eq!(machine.stored_hints().collect::<Vec<_>>(), [(n(1), n(4))]);
 }
@@ -217,13 +217,13 @@ fn hints_on_one_disk_count_once() {
     let requests = machine.start(&down(&[2, 3, 4]));
     assert_eq!(requests.iter().filter(|a| matches!(a, WriteToSend::Hint { .. })).count(), 3);
 
-    machine.on_write(n(1), &stored(None), &all_up);
+    machine.on_write_reply(n(1), &stored(None), &all_up);
     for target in [2, 3, 4] {
-        machine.on_hint(n(6), n(target), true, &HINTED, &all_up);
+        machine.on_hint_reply(n(6), n(target), true, &HINTED, &all_up);
     }
     assert_eq!(machine.state(), WriteState::Waiting, "two disks of the three needed");
 
-    machine.on_write(n(5), &stored(None), &all_up);
+    machine.on_write_reply(n(5), &stored(None), &all_up);
     assert_eq!(machine.state(), WriteState::Met);
 }
 
@@ -234,10 +234,10 @@ fn hint_goes_to_the_next_fallback_if_one_is_full() {
     machine.start(&down(&[2]));
 
     assert_eq!(
-        machine.on_hint(n(3), n(2), true, &full, &down(&[2])).as_slice(),
+        machine.on_hint_reply(n(3), n(2), true, &full, &down(&[2])).as_slice(),
         [hint(4, 2, true)]
     );
-    assert!(machine.on_hint(n(4), n(2), true, &full, &down(&[2])).is_empty());
+    assert!(machine.on_hint_reply(n(4), n(2), true, &full, &down(&[2])).is_empty());
     assert_eq!(machine.state(), WriteState::Failed);
 }
 
@@ -247,16 +247,16 @@ fn write_rejected_by_all_replicas_is_stored_nowhere() {
     let mut machine = machine(&[1, 2], &[], Level::Quorum);
     machine.start(&all_up);
 
-    machine.on_write(n(1), &refused, &all_up);
-    machine.on_write(n(2), &refused, &all_up);
+    machine.on_write_reply(n(1), &refused, &all_up);
+    machine.on_write_reply(n(2), &refused, &all_up);
     assert_eq!(machine.state(), WriteState::Failed);
     assert!(!machine.maybe_stored());
     assert!(machine.failed_only_from_full_disks());
 
     let mut machine = self::machine(&[1, 2], &[], Level::Quorum);
     machine.start(&all_up);
-    machine.on_write(n(1), &refused, &all_up);
-    machine.on_write(n(2), &Err(PeerError::Lost), &all_up);
+    machine.on_write_reply(n(1), &refused, &all_up);
+    machine.on_write_reply(n(2), &Err(PeerError::Lost), &all_up);
     assert!(machine.maybe_stored());
 }
 
@@ -266,8 +266,8 @@ fn replica_whose_prefix_is_full_gets_no_hint() {
     let mut machine = machine(&[1, 2], &[3], Level::Quorum);
     machine.start(&all_up);
 
-    assert!(machine.on_write(n(1), &refused, &all_up).is_empty());
-    assert!(machine.on_write(n(2), &refused, &all_up).is_empty());
+    assert!(machine.on_write_reply(n(1), &refused, &all_up).is_empty());
+    assert!(machine.on_write_reply(n(2), &refused, &all_up).is_empty());
     assert_eq!(machine.state(), WriteState::Failed);
     assert!(!machine.maybe_stored());
     assert!(machine.failed_only_from_full_disks());
@@ -279,12 +279,12 @@ fn hint_that_is_not_promoted_may_still_be_delivered() {
     let refused: ReplicaResult = Ok(ReplicaReply::Refused(Refusal::DiskFull));
     let mut machine = machine(&[1, 2, 3], &[4], Level::Quorum);
     assert_eq!(machine.start(&down(&[1])).as_slice(), [write(2), write(3), hint(4, 1, false)]);
-    machine.on_hint(n(4), n(1), false, &HINTED, &down(&[1]));
+    machine.on_hint_reply(n(4), n(1), false, &HINTED, &down(&[1]));
 
-    assert!(machine.on_write(n(2), &refused, &down(&[1])).contains(&hint(4, 1, true)));
-    machine.on_hint(n(4), n(1), true, &Err(PeerError::Unreachable), &down(&[1, 4]));
-    machine.on_hint(n(4), n(2), true, &Err(PeerError::Unreachable), &down(&[1, 4]));
-    machine.on_write(n(3), &refused, &down(&[1, 4]));
+    assert!(machine.on_write_reply(n(2), &refused, &down(&[1])).contains(&hint(4, 1, true)));
+    machine.on_hint_reply(n(4), n(1), true, &Err(PeerError::Unreachable), &down(&[1, 4]));
+    machine.on_hint_reply(n(4), n(2), true, &Err(PeerError::Unreachable), &down(&[1, 4]));
+    machine.on_write_reply(n(3), &refused, &down(&[1, 4]));
 
     assert_eq!(machine.state(), WriteState::Failed);
     assert!(machine.maybe_stored(), "n4 stored the first hint");
@@ -321,9 +321,9 @@ fn recently_silent_node_is_asked_as_a_last_resort() {
     let mut last_home = machine(&[1, 2], &[3], Level::Quorum);
     let requests = last_home.start(&recently_silent(&[1], &[2]));
     assert_eq!(requests.as_slice(), [hint(3, 1, true), hint(3, 2, true), write(1)]);
-    last_home.on_hint(n(3), n(2), true, &HINTED, &all_up);
+    last_home.on_hint_reply(n(3), n(2), true, &HINTED, &all_up);
     assert_eq!(last_home.state(), WriteState::Waiting);
-    last_home.on_write(n(1), &stored(None), &all_up);
+    last_home.on_write_reply(n(1), &stored(None), &all_up);
     assert_eq!(last_home.state(), WriteState::Met);
 
     let mut all = machine(&[1, 2], &[3], Level::All);
@@ -340,11 +340,11 @@ fn every_write_set_must_be_met() {
         WriteMachine::plain(placement(&[&[1, 2], &[2, 3]], &[]), Level::Quorum, version(10, 1));
     assert_eq!(machine.start(&all_up).as_slice(), [write(1), write(2), write(3)]);
 
-    machine.on_write(n(1), &stored(None), &all_up);
-    machine.on_write(n(2), &stored(None), &all_up);
+    machine.on_write_reply(n(1), &stored(None), &all_up);
+    machine.on_write_reply(n(2), &stored(None), &all_up);
     assert_eq!(machine.state(), WriteState::Waiting);
 
-    machine.on_write(n(3), &stored(None), &all_up);
+    machine.on_write_reply(n(3), &stored(None), &all_up);
     assert_eq!(machine.state(), WriteState::Met);
 }
 
@@ -357,7 +357,7 @@ fn write_is_new_unless_it_replaced_a_live_value() {
     ] {
         let mut machine = machine(&[1], &[], Level::Quorum);
         machine.start(&all_up);
-        machine.on_write(n(1), &stored(replaced), &all_up);
+        machine.on_write_reply(n(1), &stored(replaced), &all_up);
         assert_eq!(machine.has_created_key(), new);
     }
 }
@@ -372,7 +372,7 @@ fn write_back_asks_only_replicas_without_the_record() {
     );
 
     assert_eq!(machine.start(&all_up).as_slice(), [write(1), write(3)]);
-    machine.on_write(n(1), &superseded(version(20, 2)), &all_up);
+    machine.on_write_reply(n(1), &superseded(version(20, 2)), &all_up);
     assert_eq!(machine.state(), WriteState::Met);
 }
 
@@ -426,9 +426,9 @@ proptest! {
                             stored(None)
                         }
                         2 => Err(PeerError::Lost),
-                        _ => Ok(ReplicaReply::Refused(Refusal::NotWriting)),
+                        _ => Ok(ReplicaReply::Refused(Refusal::WritesStopped)),
                     };
-                    machine.on_write(n(to), &reply, &reachability)
+                    machine.on_write_reply(n(to), &reply, &reachability)
                 }
                 Event::Hint(i, kept) => {
                     let Some(WriteToSend::Hint { to, target, counted }) = sent.get(i).copied()
@@ -443,9 +443,9 @@ proptest! {
                     }
                     let reply =
                         if kept { HINTED } else { Ok(ReplicaReply::Refused(Refusal::HintsFull)) };
-                    machine.on_hint(to, target, counted, &reply, &reachability)
+                    machine.on_hint_reply(to, target, counted, &reply, &reachability)
                 }
-                Event::Silence(node) => machine.on_silence(&[n(node)], &reachability),
+                Event::Silence(node) => machine.on_replica_timeout(&[n(node)], &reachability),
             };
             sent.extend(more);
         }
@@ -480,7 +480,7 @@ fn floor_acknowledges_a_written_back_tombstone_but_no_value() {
         );
 
         machine.start(&all_up);
-        machine.on_write(n(1), &below, &all_up);
+        machine.on_write_reply(n(1), &below, &all_up);
         assert_eq!(machine.state(), state);
     }
 }

@@ -77,7 +77,7 @@ impl ProposerMachine {
         if self.is_outcome_unknown(index, state) {
             Some(self.unknown_verdict())
         } else if earlier_result.is_some() {
-            Some(Verdict::KeyReused)
+            Some(Verdict::IdempotencyKeyReused)
         } else if request.is_some() && capacity_left == 0 {
             Some(self.too_many_results_verdict(state))
         } else {
@@ -109,8 +109,8 @@ impl ProposerMachine {
         // The new version must exceed any that the key has had, even a purged or lost one.
         let previous =
             current.as_ref().map_or(state.floor_version.max(self.base_version), |r| r.version);
-        let previous = previous.max(self.base_after_loss);
-        let Some(version) = previous.next_conditional() else { return Verdict::Exhausted };
+        let previous = previous.max(self.base_version_after_data_loss);
+        let Some(version) = previous.next_conditional() else { return Verdict::VersionsExhausted };
 
         // Keep write times monotonic, even if our clock is behind the previous writer's.
         let written = current.as_ref().map_or(self.written_at, |r| r.written.max(self.written_at));

@@ -7,13 +7,13 @@
 use a3_types::Ballot;
 
 use super::{ProposerMachine, ProposerStep};
-use crate::quorum::ReachabilityOf;
+use crate::quorum::ReachabilityFn;
 use crate::register::promised_state::PromisedState;
 
 impl ProposerMachine {
     /// Returns an unused ballot that the next operation on this key can pass to
-    /// [`Self::prepare_reusing`]. The replicas may have promised it already. Returns `None` if
-    /// another proposer has a higher ballot.
+    /// [`Self::prepare_with_reused_ballot`]. The replicas may have promised it already. Returns
+    /// `None` if another proposer has a higher ballot.
     pub fn unused_ballot(&self) -> Option<Ballot> {
         let is_used = self.sent_accepts.last().is_some_and(|sent| sent.ballot == self.ballot);
         let unused = if is_used { self.spare_ballot } else { self.ballot };
@@ -21,11 +21,11 @@ impl ProposerMachine {
     }
 
     /// Like [`Self::prepare`], but reuses a ballot that an earlier operation left unused.
-    pub fn prepare_reusing(
+    pub fn prepare_with_reused_ballot(
         &mut self,
         kept: Ballot,
         spare_ballot: Ballot,
-        reachability: ReachabilityOf<'_>,
+        reachability: ReachabilityFn<'_>,
     ) -> ProposerStep {
         let step = self.prepare(kept, spare_ballot, reachability);
         self.is_ballot_reused = true;

@@ -50,7 +50,7 @@ use smallvec::SmallVec;
 use uuid::Uuid;
 
 use crate::peers::median_clock::MedianTime;
-use crate::quorum::{QuorumState, ReachabilityOf, Replies, Reply};
+use crate::quorum::{QuorumState, ReachabilityFn, Replies, Reply};
 use crate::register::promised_state::PromisedState;
 use crate::topology::ring::Placement;
 use decision::Decision;
@@ -73,7 +73,7 @@ pub enum ProposerStep {
     /// without waiting.
     Remember { to: SmallVec<[NodeNum; 4]>, request: ReplicaRequest },
     /// Write this record to a majority of the home replicas, then call
-    /// [`ProposerMachine::on_written`]. The nodes in `have` already store it. A replica with a
+    /// [`ProposerMachine::on_write_result`]. The nodes in `have` already store it. A replica with a
     /// newer version counts as having acknowledged it.
     Write { record: Record, have: SmallVec<[NodeNum; 4]> },
     /// Back off, then call [`ProposerMachine::prepare`] with a ballot above this timestamp.
@@ -105,7 +105,7 @@ pub struct ProposerMachine {
     base_version: Version,
     /// After a data loss, new versions start above this one, so that the versions of lost writes
     /// are not reused.
-    base_after_loss: Version,
+    base_version_after_data_loss: Version,
     /// A replica whose promise we wait for even after a majority has replied.
     required_replica: Option<NodeNum>,
     ballot: Ballot,
@@ -149,7 +149,7 @@ impl ProposerMachine {
             expired_operations: Vec::new(),
             result_retention_ms,
             base_version,
-            base_after_loss: Version::default(),
+            base_version_after_data_loss: Version::default(),
             required_replica: None,
             ballot: Ballot::default(),
             spare_ballot: Ballot::default(),
@@ -171,7 +171,7 @@ impl ProposerMachine {
     /// disk were slow, the other replicas would always form a majority first, and the write would
     /// never be found.
     #[must_use]
-    pub fn proposed_by(self, node: NodeNum) -> Self {
+    pub fn with_proposer(self, node: NodeNum) -> Self {
         let settles =
             self.proposals.iter().any(|p| p.condition == Condition::for_settling_register());
         Self { required_replica: settles.then_some(node), ..self }
@@ -179,7 +179,7 @@ impl ProposerMachine {
 
     /// Makes new versions start above `base`, so that the versions of lost writes are not reused.
     pub fn start_versions_above(&mut self, base: Version) {
-        self.base_after_loss = base;
+        self.base_version_after_data_loss = base;
     }
 
     pub fn ballot_count(&self) -> u32 {
@@ -207,7 +207,7 @@ impl ProposerMachine {
         &mut self,
         ballot: Ballot,
         next: Ballot,
-        reachability: ReachabilityOf<'_>,
+        reachability: ReachabilityFn<'_>,
     ) -> ProposerStep {
         if self.ballot_count == 0 {
             self.written_at = next.hlc;
@@ -227,7 +227,7 @@ impl ProposerMachine {
     }
 
     /// Abandons the current round. The next ballot goes to the replicas of the new topology.
-    pub fn move_to(&mut self, placement: Arc<Placement>) {
+    pub fn switch_placement(&mut self, placement: Arc<Placement>) {
         self.placement = placement;
         self.phase = ProposerPhase::Idle;
     }
@@ -238,7 +238,7 @@ impl ProposerMachine {
         from: NodeNum,
         reply: ReplicaResult,
         now: MedianTime,
-        reachability: ReachabilityOf<'_>,
+        reachability: ReachabilityFn<'_>,
     ) -> ProposerStep {
         // Remember the highest competing ballot, which a retry has to exceed.
         if let Ok(ReplicaReply::Preempted { promised }) = &reply {
@@ -292,7 +292,7 @@ impl ProposerMachine {
     }
 
     /// Handles the result of [`ProposerStep::Write`]: who acknowledged it, or who failed and why.
-    pub fn on_written(
+    pub fn on_write_result(
         &mut self,
         acked: Result<Vec<NodeNum>, Vec<(NodeNum, ReplyError)>>,
     ) -> ProposerStep {
@@ -360,7 +360,7 @@ impl ProposerMachine {
     fn evaluate_replies(
         &mut self,
         now: MedianTime,
-        reachability: ReachabilityOf<'_>,
+        reachability: ReachabilityFn<'_>,
     ) -> ProposerStep {
         let ProposerPhase::Prepare(replies) =
             std::mem::replace(&mut self.phase, ProposerPhase::Idle)
@@ -376,7 +376,7 @@ impl ProposerMachine {
 
         // 2. If we proposed this state earlier, finish it instead of redoing the operations.
         if let Some(verdicts) = self.recover_verdicts(&state) {
-            return self.accept_again(&state, verdicts, reachability);
+            return self.repropose_existing_state(&state, verdicts, reachability);
         }
         if self.is_preempted(&state) {
             return self.back_off();
@@ -444,11 +444,11 @@ impl ProposerMachine {
     // -------------------------------------------------------------------------- accepting, writing
 
     /// Proposes the existing state unchanged under this ballot, to make sure that it is chosen.
-    fn accept_again(
+    fn repropose_existing_state(
         &mut self,
         state: &PromisedState<'_>,
         verdicts: Vec<Verdict>,
-        reachability: ReachabilityOf<'_>,
+        reachability: ReachabilityFn<'_>,
     ) -> ProposerStep {
         let op = state.accepted.map_or(NO_OPERATION, |a| a.op);
         let record = state.base_record().cloned();
@@ -463,7 +463,7 @@ impl ProposerMachine {
         accepted: Accepted,
         is_new: bool,
         verdicts: Vec<Verdict>,
-        reachability: ReachabilityOf<'_>,
+        reachability: ReachabilityFn<'_>,
     ) -> ProposerStep {
         let mut replies = Replies::new(Arc::clone(&self.placement));
         let to = replies.start(reachability);
@@ -487,11 +487,13 @@ impl ProposerMachine {
     /// Starts the write round once a majority has accepted the state. If the state holds too many
     /// results for idempotency keys, the replicas are first asked to store the older ones
     /// separately.
-    fn on_chosen(&mut self, reachability: ReachabilityOf<'_>) -> ProposerStep {
+    fn on_chosen(&mut self, reachability: ReachabilityFn<'_>) -> ProposerStep {
         match &self.phase {
-            ProposerPhase::Accept { accepted, .. } if !accepted.recent.overflow().is_empty() => {
+            ProposerPhase::Accept { accepted, .. }
+                if !accepted.recent.overflow_entries().is_empty() =>
+            {
                 let key = self.key.clone();
-                let results = accepted.recent.overflow().to_vec();
+                let results = accepted.recent.overflow_entries().to_vec();
                 let to = Replies::<()>::new(Arc::clone(&self.placement)).start(reachability);
                 ProposerStep::Remember { to, request: ReplicaRequest::Remember { key, results } }
             }

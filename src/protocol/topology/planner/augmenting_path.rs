@@ -29,7 +29,7 @@ struct PathSearch {
     /// For each zone, the highest known cost of reaching one of its members. A path that costs at
     /// least this much cannot improve on any of them, so the search skips it.
     zone_cost_bound: Vec<i32>,
-    slots: usize,
+    slot_count: usize,
     zone_count: usize,
     queue: VecDeque<PathStep>,
 }
@@ -42,7 +42,7 @@ impl PathSearch {
         Self {
             cheapest_paths: vec![None; steps],
             zone_cost_bound: vec![i32::MAX; zone_count],
-            slots,
+            slot_count: slots,
             zone_count,
             queue: VecDeque::new(),
         }
@@ -51,8 +51,10 @@ impl PathSearch {
     fn index(&self, step: PathStep) -> usize {
         match step {
             PathStep::Slot(slot) => slot,
-            PathStep::Zone(slot, zone) => self.slots + slot * self.zone_count + zone,
-            PathStep::Member(member) => self.slots + self.slots * self.zone_count + member,
+            PathStep::Zone(slot, zone) => self.slot_count + slot * self.zone_count + zone,
+            PathStep::Member(member) => {
+                self.slot_count + self.slot_count * self.zone_count + member
+            }
         }
     }
 

@@ -126,7 +126,7 @@ impl ZonePool<'_> {
                 members.iter().map(|m| shares.scaled_share(*m, weights) / unit).sum();
             let zone_share = shares.sum(members, weights);
             copies_left -= rounded_down;
-            extra_slots.push(ExtraSlots {
+            extra_slots.push(LeftoverSlotBounds {
                 min: zone_share / unit - rounded_down,
                 max: zone_share.div_ceil(unit) - rounded_down,
             });
@@ -166,7 +166,7 @@ impl ZonePool<'_> {
 }
 
 /// The minimum and maximum number of leftover slots that a zone can still receive after rounding.
-struct ExtraSlots {
+struct LeftoverSlotBounds {
     min: u64,
     max: u64,
 }

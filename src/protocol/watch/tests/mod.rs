@@ -5,7 +5,7 @@ mod model;
 use std::sync::Arc;
 
 use a3_types::{
-    ChangeKind, Hlc, InstanceId, Key, PendingChange, Topology, TopologyChange, Version, Writer,
+    ChangeKind, Hlc, InstanceId, Key, PendingChange, Topology, TopologyChange, Version, WriterId,
 };
 use uuid::Uuid;
 
@@ -51,7 +51,7 @@ fn abort(next: &mut Topology) {
 }
 
 fn change(key: &str, version: u64) -> KeyChange {
-    let version = Version::plain(Hlc(version), Writer(1));
+    let version = Version::plain(Hlc(version), WriterId(1));
     KeyChange { key: Key::new(key.to_owned()).unwrap(), version, kind: ChangeKind::Delete }
 }
 
@@ -260,22 +260,22 @@ fn watch_continues_while_the_same_members_cover_its_slots() {
 
     let mut watch = watch_of(all_slots());
     let cursor = watch.cursor();
-    assert_eq!(watch.move_to(moving.clone()), Ok(()));
+    assert_eq!(watch.switch_ring(moving.clone()), Ok(()));
     assert_eq!(
         (watch.epoch(), watch.log_position(NodeNum(1))),
         (Epoch(2), Some(LogPosition { boot: 1, seq: 10 }))
     );
     assert_eq!(
-        watch.move_to(next_epoch(&moving, abort)),
+        watch.switch_ring(next_epoch(&moving, abort)),
         Ok(()),
         "the previous write sets always counted"
     );
 
     let mut watch = watch_of(all_slots());
-    watch.move_to(moving.clone()).unwrap();
-    assert_eq!(watch.move_to(next_epoch(&moving, complete)), gone(2, 3));
+    watch.switch_ring(moving.clone()).unwrap();
+    assert_eq!(watch.switch_ring(next_epoch(&moving, complete)), gone(2, 3));
     assert_eq!(
-        watch_of(all_slots()).move_to(next_epoch(&moving, abort)),
+        watch_of(all_slots()).switch_ring(next_epoch(&moving, abort)),
         gone(1, 3),
         "the watch has skipped an epoch"
     );
@@ -296,10 +296,10 @@ fn watch_continues_while_the_same_members_cover_its_slots() {
     // Node 1 gets a new instance. The first watch follows node 1, and the second one does not.
     let replaced =
         next_epoch(&first, |next| next.members[0].instance = InstanceId(Uuid::from_u128(99)));
-    assert_eq!(watch_of(all_slots()).move_to(replaced.clone()), gone(1, 2));
+    assert_eq!(watch_of(all_slots()).switch_ring(replaced.clone()), gone(1, 2));
     let one = [Slot(1)].into_iter().collect();
     assert_eq!(watch_of(one).members().collect::<Vec<_>>(), [2, 3].map(NodeNum));
-    assert_eq!(watch_of(one).move_to(replaced), Ok(()));
+    assert_eq!(watch_of(one).switch_ring(replaced), Ok(()));
 }
 
 #[test]

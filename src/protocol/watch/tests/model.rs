@@ -156,7 +156,7 @@ impl Model {
         }
         if replica.epoch > self.watch.epoch() {
             let newer = self.ring_of(replica.epoch).clone();
-            self.watch.move_to(newer)?;
+            self.watch.switch_ring(newer)?;
         }
 
         let page = self.replicas[&node].page(self.watch.log_position(node));
@@ -295,7 +295,7 @@ impl Model {
                     self.rings.last().unwrap().epoch()
             }
             Event::MoveWatch if self.ring().epoch() != self.watch.epoch() => {
-                self.watch.move_to(self.ring().clone())?
+                self.watch.switch_ring(self.ring().clone())?
             }
             Event::MoveWatch => {}
         }

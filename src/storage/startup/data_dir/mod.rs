@@ -51,7 +51,7 @@ const WAL_FILE: &str = "a3.db-wal";
 const SHM_FILE: &str = "a3.db-shm";
 const ARCHIVED_DATABASE: &str = "a3.db.left";
 /// Exists while a backup is being restored into the directory.
-pub(crate) const RESTORING_FILE: &str = "restoring";
+pub(crate) const RESTORE_MARKER_FILE: &str = "restoring";
 /// The temporary copy for a backup in progress. If a crash leaves it behind, startup deletes it.
 const BACKUP_FILE: &str = "backup.tmp";
 
@@ -208,7 +208,7 @@ impl DataDir {
     ) -> Result<Identity, OpenError> {
         let path = self.identity_path();
         let io_error = |source| OpenError::Io { path: path.clone(), source };
-        if self.path.join(RESTORING_FILE).try_exists().map_err(io_error)? {
+        if self.path.join(RESTORE_MARKER_FILE).try_exists().map_err(io_error)? {
             let reason = "a restore into this directory did not finish; run a3 restore again, or \
                           empty the directory";
             return Err(OpenError::Identity { path, reason: reason.to_owned() });

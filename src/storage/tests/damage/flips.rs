@@ -52,7 +52,7 @@ fn member(dir: &Path) -> Identity {
         call(&*store, hint(2 + n % 2, &format!("k{n}"), 1, value(n.into()), n % 3 == 0));
     }
 
-    let ballot = Ballot { hlc: Hlc(1), writer: Writer(1) };
+    let ballot = Ballot { hlc: Hlc(1), writer: WriterId(1) };
     for n in 0..10 {
         let key = key(&format!("k{n}"));
         let record = Some(record(&key, 1, content(n)));

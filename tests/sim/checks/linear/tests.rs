@@ -1,11 +1,11 @@
 //! Tests of the linearizability checker on small hand-built histories.
 
-use a3_types::{Hlc, Writer};
+use a3_types::{Hlc, WriterId};
 
 use super::*;
 
 fn v(hlc: u64, rmw: u32) -> Version {
-    Version { hlc: Hlc(hlc), writer: Writer(1), rmw }
+    Version { hlc: Hlc(hlc), writer: WriterId(1), rmw }
 }
 
 fn is_linearizable(steps: &[(Effect, u64, Option<u64>)]) -> bool {

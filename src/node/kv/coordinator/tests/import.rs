@@ -14,7 +14,7 @@ const STORED: ImportOutcome = ImportOutcome::Done(ImportVerdict::Stored);
 const UNCHANGED: ImportOutcome = ImportOutcome::Done(ImportVerdict::Unchanged);
 
 fn at(ms: u64) -> Version {
-    Version::plain(Hlc::from_ms(ms), Writer(7))
+    Version::plain(Hlc::from_ms(ms), WriterId(7))
 }
 
 fn value(key: &Key, version: Version) -> Record {

@@ -12,7 +12,7 @@ use a3_ports::testing::ModelStore;
 use a3_ports::{PeerError, ReplicaReply, Spawn};
 use a3_protocol::topology::ring::Ring;
 use a3_types::limits::SMALL_VALUE_BYTES_MAX;
-use a3_types::{Content, Hlc, Key, Level, Record, ReplyError, Topology, Version, Writer};
+use a3_types::{Content, Hlc, Key, Level, Record, ReplyError, Topology, Version, WriterId};
 use bytes::Bytes;
 use futures_util::FutureExt;
 use parking_lot::Mutex;
@@ -197,7 +197,7 @@ impl World {
 }
 
 fn version_ahead(ms: u64) -> Version {
-    Version::plain(Hlc::from_ms(NOW_MS + ms), Writer(9))
+    Version::plain(Hlc::from_ms(NOW_MS + ms), WriterId(9))
 }
 
 #[tokio::test(start_paused = true)]

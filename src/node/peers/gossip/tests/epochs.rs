@@ -1,7 +1,7 @@
 //! Gossip spreads only the epoch of a new topology. Members with an older epoch fetch the topology.
 
 use a3_ports::Spawn;
-use a3_types::Features;
+use a3_types::FeatureLevel;
 
 use super::*;
 use crate::topology::consensus::TopologyConsensus;
@@ -29,7 +29,7 @@ async fn hundred_members_learn_new_epoch_from_one_member() {
         http_address: m.http_address.clone(),
         cluster_size: 99,
         rf: 2,
-        features: Features::SUPPORTED,
+        features: FeatureLevel::SUPPORTED,
     };
     let founders: Vec<Announcement> = world.topology.members[..99].iter().map(announced).collect();
     let founded = Arc::new(first_topology(&founders, world.topology.cluster_id));

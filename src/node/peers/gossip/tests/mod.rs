@@ -4,7 +4,7 @@ mod epochs;
 
 use a3_ports::{Announcement, Header, NodeState, PeerError, PeerReply};
 use a3_protocol::topology::bootstrap::first_topology;
-use a3_types::{ClusterId, Epoch, Features, InstanceId, Topology};
+use a3_types::{ClusterId, Epoch, FeatureLevel, InstanceId, Topology};
 use futures_util::future::BoxFuture;
 use tokio::time::sleep;
 use uuid::Uuid;
@@ -95,7 +95,7 @@ impl World {
             http_address: format!("10.0.0.{node}:8000"),
             cluster_size: members,
             rf: 2,
-            features: Features::SUPPORTED,
+            features: FeatureLevel::SUPPORTED,
         };
         let founders: Vec<Announcement> = (1..=members).map(announce).collect();
         let topology = Arc::new(first_topology(&founders, ClusterId(Uuid::from_u128(7))));
@@ -135,7 +135,7 @@ impl World {
             ..new_parts(peers.clone(), &FakeStore::on(disk), &FakeClock::at(0), &tasks)
         };
 
-        let own_info: OwnInfo = {
+        let own_info: BuildOwnInfoFn = {
             let state = state.clone();
             let mesh_address = address.to_owned();
             let routing = routing.clone();
@@ -156,7 +156,7 @@ impl World {
                     hints: Vec::new(),
                     requests_per_second: 0,
                     p99_us: None,
-                    features: Features::SUPPORTED,
+                    features: FeatureLevel::SUPPORTED,
                     health: Default::default(),
                 }
             })

@@ -183,7 +183,7 @@ impl Round<'_> {
             RepairWriteResult::Stored | RepairWriteResult::Damaged | RepairWriteResult::Refused
         );
         if was_missing && record.written <= cutoff {
-            self.unequal_slots.insert(slot);
+            self.slots_differing_before_cutoff.insert(slot);
         }
     }
 }

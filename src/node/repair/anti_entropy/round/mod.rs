@@ -18,8 +18,8 @@ use a3_types::limits::{
     CHUNK_HASH_SPANS_MAX, DIFFERING_KEYS_BYTES_MAX, DIFFERING_KEYS_MAX, FETCH_RANGE_ENTRIES_MAX,
 };
 use a3_types::{
-    Agreement, ChunkState, CompareDepth, Key, Leaf, LeafComparison, LeafDifference, LeafEntry,
-    PairConvergence, Slot, SlotSet, Span, Token,
+    ChunkState, CompareDepth, Key, Leaf, LeafComparison, LeafDifference, LeafEntry,
+    PairConvergence, Slot, SlotSet, Span, SyncStatus, Token,
 };
 use tokio::time::Instant;
 
@@ -49,7 +49,7 @@ struct Round<'a> {
     /// The subset of `slots` whose hashes either side is currently recomputing.
     unhashed_slots: SlotSet,
     /// The slots in which the replicas disagreed on a record written at or before the purge cutoff.
-    unequal_slots: SlotSet,
+    slots_differing_before_cutoff: SlotSet,
     /// Which chunks have a difference that this round did not repair.
     differing_chunks: [bool; Span::FANOUT],
     /// Which chunks had records to copy.
@@ -80,7 +80,8 @@ impl AntiEntropy {
         round.sync_slots(&hashtree::group_by_slot(&leaves)).await?;
 
         let is_equal = |slot: &Slot| {
-            !round.unequal_slots.contains(*slot) && !round.unhashed_slots.contains(*slot)
+            !round.slots_differing_before_cutoff.contains(*slot)
+                && !round.unhashed_slots.contains(*slot)
         };
         Ok(round.slots.iter().filter(is_equal).collect())
     }
@@ -110,7 +111,7 @@ impl AntiEntropy {
             ring,
             slots,
             unhashed_slots: SlotSet::NONE,
-            unequal_slots: SlotSet::NONE,
+            slots_differing_before_cutoff: SlotSet::NONE,
             differing_chunks: [false; Span::FANOUT],
             repaired_chunks: [false; Span::FANOUT],
             leaves_per_batch: INITIAL_LEAVES_PER_LIST,
@@ -215,7 +216,7 @@ impl Round<'_> {
         let compared_at = Instant::now();
         for (slot, leaves) in self.in_staggered_order(slots) {
             if self.task.should_repair && compared_at.elapsed() > COMPARISON_AGE_MAX {
-                let remaining = self.still_differing(*slot, leaves).await?;
+                let remaining = self.recheck_differing_leaves(*slot, leaves).await?;
                 self.sync_leaves(*slot, &remaining).await?;
             } else {
                 self.sync_leaves(*slot, leaves).await?;
@@ -231,7 +232,7 @@ impl Round<'_> {
         for slot in slots.iter() {
             self.unhashed_slots.remove(slot);
             let all: Vec<Leaf> = Span::from_slot(slot).leaves().collect();
-            let differing = self.still_differing(slot, &all).await?;
+            let differing = self.recheck_differing_leaves(slot, &all).await?;
             self.sync_leaves(slot, &differing).await?;
 
             // Even if the hashes are still missing, we have now compared the whole slot.
@@ -257,7 +258,7 @@ impl Round<'_> {
     }
 
     /// Rechecks `leaves`, which clients, hints or other rounds may have repaired in the meantime.
-    async fn still_differing(
+    async fn recheck_differing_leaves(
         &mut self,
         slot: Slot,
         leaves: &[Leaf],
@@ -339,7 +340,7 @@ impl Round<'_> {
         let list_bytes = held.len() * LeafEntry::BYTES + wanted.len() * size_of::<Token>();
         let key_bytes: usize = names.iter().map(|key| key.as_bytes().len()).sum();
         self.task.progress.add_bytes((list_bytes + key_bytes) as u64);
-        let wanted = keys_of(held, &wanted);
+        let wanted = keys_for_tokens(held, &wanted);
         self.throttle.peer_has_clients = serving;
         self.throttle.finish_step().await;
 
@@ -433,11 +434,11 @@ impl Round<'_> {
         let mut states = Vec::new();
         for chunk in (0..Span::FANOUT as u8).filter(|chunk| overlaps(&self.slots, *chunk)) {
             let agreement = if self.differing_chunks[usize::from(chunk)] {
-                Agreement::Differs
+                SyncStatus::Differs
             } else if overlaps(&self.unhashed_slots, chunk) {
-                Agreement::Unknown
+                SyncStatus::Unknown
             } else {
-                Agreement::Equal
+                SyncStatus::Equal
             };
 
             let comparison = ChunkComparison {
@@ -459,7 +460,7 @@ fn chunk_of(slot: Slot) -> u8 {
 }
 
 /// Looks up the keys for the `wanted` tokens in `held`, which is sorted by token.
-fn keys_of(held: &[(LeafEntry, Key)], wanted: &[Token]) -> Vec<Key> {
+fn keys_for_tokens(held: &[(LeafEntry, Key)], wanted: &[Token]) -> Vec<Key> {
     let mut keys = Vec::with_capacity(wanted.len());
     for token in wanted {
         let from = held.partition_point(|(entry, _)| entry.token < *token);

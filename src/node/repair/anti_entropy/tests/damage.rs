@@ -83,7 +83,7 @@ async fn row_damaged_on_both_sides_counts_as_different() {
 
     let result = pair.compare(CompareDepth::Deep).await;
     assert_eq!((result.differing, result.keys.len()), (1, 1));
-    assert!(result.chunks.iter().any(|chunk| chunk.agreement == Agreement::Differs));
+    assert!(result.chunks.iter().any(|chunk| chunk.agreement == SyncStatus::Differs));
 }
 
 #[tokio::test(start_paused = true)]
@@ -122,7 +122,7 @@ async fn lost_row_is_repaired_even_below_the_floor() {
     for node in [ONE, OTHER] {
         pair.put(node, "k", 1, "x");
         let written = Hlc::from_ms(NOW_MS * 2);
-        let version = Version::plain(written, Writer(1));
+        let version = Version::plain(written, WriterId(1));
         pair.wire.stores[&node].raise_floor(Floor {
             written,
             version,

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use a3_ports::testing::ModelStore;
 use a3_ports::{PurgeStore as _, Refusal, ReplicaCall, ReplicaReply, ReplyTo};
 use a3_protocol::topology::ring::Ring;
-use a3_types::{Agreement, Content, Floor, Hlc, Key, Record, Slot, Version, Writer};
+use a3_types::{Content, Floor, Hlc, Key, Record, Slot, SyncStatus, Version, WriterId};
 use parking_lot::Mutex;
 
 use super::*;
@@ -138,7 +138,7 @@ impl Pair {
         let hlc = Hlc::from_ms(ms);
         let record = Record::new(
             &key,
-            Version::plain(hlc, Writer(1)),
+            Version::plain(hlc, WriterId(1)),
             hlc,
             Content::value(value.to_owned().into_bytes()),
         );
@@ -203,7 +203,7 @@ async fn round_exchanges_newer_records_in_both_directions() {
     let after = pair.compare(CompareDepth::Deep).await;
     assert_eq!((after.differing, after.keys), (0, vec![]));
     assert_eq!(after.chunks.len(), 16);
-    assert!(after.chunks.iter().all(|chunk| chunk.agreement == Agreement::Equal));
+    assert!(after.chunks.iter().all(|chunk| chunk.agreement == SyncStatus::Equal));
     for n in 0..2_000 {
         for name in [format!("k{n}"), format!("l{n}")] {
             assert_eq!(pair.record(ONE, &name), pair.record(OTHER, &name));
@@ -222,7 +222,7 @@ async fn comparison_lists_differing_keys_and_since_when() {
     let names: Vec<String> = result.keys.iter().map(Key::to_string).collect();
     assert_eq!((names, result.differing), (vec!["a".to_owned(), "b".to_owned()], 2));
     assert!(
-        result.chunks.iter().any(|c| c.agreement == Agreement::Differs && c.since_ms == NOW_MS)
+        result.chunks.iter().any(|c| c.agreement == SyncStatus::Differs && c.since_ms == NOW_MS)
     );
     assert!(pair.record(OTHER, "a").is_none(), "a comparison changes nothing");
 
@@ -289,12 +289,13 @@ async fn copies_still_differ_if_a_floor_rejects_a_value() {
     pair.put(ONE, "k", 1, "x");
     let slot = pair.wire.ring.get().unwrap().token(&key("k")).slot();
     let hlc = Hlc::from_ms(5);
-    let floor = Floor { written: hlc, version: Version::plain(hlc, Writer(1)), ..Floor::default() };
+    let floor =
+        Floor { written: hlc, version: Version::plain(hlc, WriterId(1)), ..Floor::default() };
     pair.wire.stores[&OTHER].raise_floors(vec![(slot, floor)]).await.unwrap();
 
     let progress = OperationProgress::default();
     let round = pair.drivers[&ONE].run_round(&RoundTask::new(OTHER, &progress)).await.unwrap();
-    assert!(round.chunks.iter().any(|chunk| chunk.agreement == Agreement::Differs));
+    assert!(round.chunks.iter().any(|chunk| chunk.agreement == SyncStatus::Differs));
 }
 
 #[tokio::test(start_paused = true)]
@@ -450,6 +451,6 @@ async fn round_starts_soon_after_a_peer_returns() {
     let health = &pair.drivers[&OTHER].parts.health;
     health.set_liveness(ONE, Liveness::Down);
     health.set_liveness(ONE, Liveness::Alive);
-    sleep(PEER_RETURN_DELAY_MAX).await;
+    sleep(RECOVERED_PEER_SYNC_DELAY_MAX).await;
     assert!(pair.record(ONE, "k").is_some());
 }

@@ -21,13 +21,13 @@ async fn keys_of_uncounted_slots_are_compared() {
     let (pair, keys) = uncounted_pair();
     let hashes = pair.compare(CompareDepth::Chunks).await;
     assert_eq!(
-        hashes.chunks.iter().filter(|chunk| chunk.agreement == Agreement::Unknown).count(),
+        hashes.chunks.iter().filter(|chunk| chunk.agreement == SyncStatus::Unknown).count(),
         2
     );
 
     let result = pair.compare(CompareDepth::Keys).await;
     assert_eq!((result.keys, result.differing), (keys, 2));
-    assert!(result.chunks.iter().all(|chunk| chunk.agreement != Agreement::Unknown));
+    assert!(result.chunks.iter().all(|chunk| chunk.agreement != SyncStatus::Unknown));
 }
 
 #[tokio::test(start_paused = true)]

@@ -12,7 +12,8 @@ use a3_ports::{
 };
 use a3_protocol::topology::ring::Ring;
 use a3_types::{
-    Content, Hlc, Key, PendingChange, Record, SlotFloor, Topology, TopologyChange, Version, Writer,
+    Content, Hlc, Key, PendingChange, Record, SlotFloor, Topology, TopologyChange, Version,
+    WriterId,
 };
 use futures_util::FutureExt;
 use tokio::time::sleep;
@@ -148,7 +149,7 @@ fn driver(me: NodeNum, wire: &Arc<Wire>, wall: &Arc<FakeClock>, tasks: &Arc<Task
 
 fn record(name: &str, content: Content) -> Record {
     let hlc = Hlc::from_ms(NOW_MS);
-    Record::new(&key(name), Version::plain(hlc, Writer(1)), hlc, content)
+    Record::new(&key(name), Version::plain(hlc, WriterId(1)), hlc, content)
 }
 
 impl Cluster {
@@ -289,7 +290,8 @@ async fn purge_reports_no_blocking_member_without_tombstones() {
 #[tokio::test(start_paused = true)]
 async fn floor_is_not_raised_while_the_hybrid_clock_is_ahead_before_the_upgrade() {
     let cluster = cluster(3);
-    let old = Arc::new(Topology { features: Features::default(), ..(*topology(2, 3, 3)).clone() });
+    let old =
+        Arc::new(Topology { features: FeatureLevel::default(), ..(*topology(2, 3, 3)).clone() });
     for node in [ONE, TWO, THREE] {
         cluster.driver(node).parts.routing.install(Arc::clone(&old));
     }

@@ -13,7 +13,7 @@ const ALL: [NodeNum; 3] = [ONE, TWO, THREE];
 
 fn plain(name: &str, at_ms: u64, content: Content) -> Record {
     let hlc = Hlc::from_ms(at_ms);
-    Record::new(&key(name), Version::plain(hlc, Writer(1)), hlc, content)
+    Record::new(&key(name), Version::plain(hlc, WriterId(1)), hlc, content)
 }
 
 fn value(name: &str, at_ms: u64) -> Record {
@@ -110,13 +110,13 @@ async fn delayed_conditional_write_does_not_outlive_tombstone() {
     cluster.pass_grace_period().await;
 
     let sealed_ms = NOW_MS + HOUR_MS - SEAL_AGE_MS;
-    let expired = Version::plain(Hlc::from_ms(NOW_MS - 1), Writer(1)).expiry();
+    let expired = Version::plain(Hlc::from_ms(NOW_MS - 1), WriterId(1)).expiry();
     let late = conditional_write(expired, "k", Hlc::from_ms(sealed_ms + 1));
     for node in [TWO, THREE] {
         cluster.accept(
             node,
             "k",
-            Ballot { hlc: Hlc::from_ms(sealed_ms), writer: Writer(2) },
+            Ballot { hlc: Hlc::from_ms(sealed_ms), writer: WriterId(2) },
             &late,
         );
         cluster.write(node, "k", &late);
@@ -224,7 +224,7 @@ async fn chosen_write_stays_chosen_after_a_seal() {
     cluster.write_all("k", &first);
     cluster.write_all(&cluster.neighbor_key(), &tombstone(&cluster.neighbor_key(), NOW_MS));
     let decided = conditional_write(first.version, "k", Hlc::from_ms(NOW_MS + 1));
-    let ballot = Ballot { hlc: decided.written, writer: Writer(2) };
+    let ballot = Ballot { hlc: decided.written, writer: WriterId(2) };
     cluster.accept(TWO, "k", ballot, &decided);
     cluster.accept(THREE, "k", ballot, &decided);
 
@@ -252,7 +252,7 @@ async fn write_accepted_by_the_slowest_replica_blocks_no_floor() {
     cluster.write_all(&cluster.neighbor_key(), &tombstone(&cluster.neighbor_key(), NOW_MS));
     let unchosen = conditional_write(first.version, "k", Hlc::from_ms(NOW_MS + 1));
     let slowest = cluster.wire.ring.get().unwrap().placement(cluster.slot("k")).home_replicas()[2];
-    cluster.accept(slowest, "k", Ballot { hlc: unchosen.written, writer: Writer(2) }, &unchosen);
+    cluster.accept(slowest, "k", Ballot { hlc: unchosen.written, writer: WriterId(2) }, &unchosen);
 
     cluster.pass_grace_period().await;
     assert_eq!(cluster.attempt_after(0).await, []);
@@ -268,7 +268,7 @@ async fn seal_hides_no_write_that_may_be_chosen() {
     let first = value("k", NOW_MS);
     cluster.write_all("k", &first);
     let decided = conditional_write(first.version, "k", Hlc::from_ms(NOW_MS + 1));
-    let ballot = Ballot { hlc: decided.written, writer: Writer(2) };
+    let ballot = Ballot { hlc: decided.written, writer: WriterId(2) };
     cluster.accept(TWO, "k", ballot, &decided);
     cluster.accept(THREE, "k", ballot, &decided);
     cluster.write(THREE, "k", &decided);
@@ -303,7 +303,7 @@ async fn tombstone_accepted_after_its_purge_blocks_no_floor() {
     cluster.pass_grace_period().await;
     assert_eq!(cluster.attempt_after(0).await, []);
 
-    let ballot = Ballot { hlc: Hlc::from_ms(NOW_MS + HOUR_MS * 5 / 4), writer: Writer(2) };
+    let ballot = Ballot { hlc: Hlc::from_ms(NOW_MS + HOUR_MS * 5 / 4), writer: WriterId(2) };
     cluster.attempt_after(HOUR_MS / 8).await;
     cluster.send(TWO, ReplicaRequest::Prepare { key: key("k"), ballot, results_of: Vec::new() });
     assert_eq!(cluster.attempt_after(HOUR_MS / 8).await, []);

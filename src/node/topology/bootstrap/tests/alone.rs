@@ -1,7 +1,7 @@
 //! Nodes whose only seed is the node itself, and nodes that must not bootstrap a second cluster.
 
 use a3_ports::Header;
-use a3_types::{Features, Hlc, InstanceId};
+use a3_types::{FeatureLevel, Hlc, InstanceId};
 
 use super::*;
 
@@ -34,7 +34,7 @@ fn only_fixed_addresses_prove_that_a_node_is_alone() {
         http_address: String::new(),
         cluster_size: 1,
         rf: 2,
-        features: Features::SUPPORTED,
+        features: FeatureLevel::SUPPORTED,
     };
 
     let mut machine = BootstrapMachine::new(me.clone());

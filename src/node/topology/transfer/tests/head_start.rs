@@ -69,7 +69,7 @@ fn cluster(nodes: u16) -> Cluster {
 }
 
 fn version(hlc: u64) -> Version {
-    Version::plain(Hlc(hlc), Writer(1))
+    Version::plain(Hlc(hlc), WriterId(1))
 }
 
 fn record(key: &Key, hlc: u64, value: Option<&'static str>) -> Record {
@@ -231,7 +231,7 @@ async fn registers_are_merged_from_sources_when_records_match() {
     let key = key("k");
     let same = record(&key, 5, Some("v"));
     cluster.put_on(&[1, 2, 3], &key, &same);
-    let ballot = |hlc| Ballot { hlc: Hlc(hlc), writer: Writer(1) };
+    let ballot = |hlc| Ballot { hlc: Hlc(hlc), writer: WriterId(1) };
     let accepted = |hlc| Accepted {
         ballot: ballot(hlc),
         op: OpId(uuid::Uuid::nil()),

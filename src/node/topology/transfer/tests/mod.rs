@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use a3_ports::testing::ModelStore;
 use a3_ports::{Peers, ReplicaReply, ReplicaRequest};
 use a3_protocol::topology::recovery::MemberCondition;
-use a3_types::{Ballot, Content, Hlc, InstanceId, LeafSet, Register, Version, Writer};
+use a3_types::{Ballot, Content, Hlc, InstanceId, LeafSet, Register, Version, WriterId};
 use parking_lot::Mutex;
 
 use super::*;
@@ -202,9 +202,9 @@ async fn page_is_rejected_when_damaged_or_from_another_slot() {
     let world = world();
     let key = Key::new("k").unwrap();
     let hlc = Hlc::from_ms(1);
-    let good = Record::new(&key, Version::plain(hlc, Writer(1)), hlc, Content::value("v"));
+    let good = Record::new(&key, Version::plain(hlc, WriterId(1)), hlc, Content::value("v"));
     let bad = Record { content: Content::value("w"), ..good.clone() };
-    let promised = Ballot { hlc, writer: Writer(1) };
+    let promised = Ballot { hlc, writer: WriterId(1) };
 
     world.sources.set(2, |_, _| page(Vec::new()));
     for record in [Some(bad), Some(good), None] {
@@ -245,7 +245,7 @@ async fn slot_is_not_served_while_rebuilding_or_for_another_epoch() {
 #[tokio::test(start_paused = true)]
 async fn rebuilt_node_rejects_values_purged_at_its_sources() {
     let world = world();
-    let version = |hlc| Version::plain(Hlc(hlc), Writer(1));
+    let version = |hlc| Version::plain(Hlc(hlc), WriterId(1));
     let floor =
         |g, v| Floor { written: Hlc(g), version: version(v), ballot: Ballot::highest_at(Hlc(g)) };
     // Neither source's floor is higher in every component.
@@ -268,13 +268,13 @@ async fn rebuilt_node_rejects_values_purged_at_its_sources() {
         |ballot| ReplicaRequest::Prepare { key: key.clone(), ballot, results_of: Vec::new() };
     let preempted = ReplicaReply::Preempted { promised: greatest.ballot };
     assert_eq!(
-        apply(prepare(Ballot { hlc: Hlc(9), writer: Writer(1) })),
+        apply(prepare(Ballot { hlc: Hlc(9), writer: WriterId(1) })),
         preempted,
         "promises up to the floor are purged"
     );
 
     let ReplicaReply::Promised(promise) =
-        apply(prepare(Ballot { hlc: Hlc(10), writer: Writer(1) }))
+        apply(prepare(Ballot { hlc: Hlc(10), writer: WriterId(1) }))
     else {
         panic!()
     };

@@ -6,7 +6,7 @@ mod idempotency;
 
 use a3_types::{
     Condition, Edit, Floor, Hlc, IdempotencyId, NewContent, NodeNum, PeerError, Proposal, Refusal,
-    ReplicaReply, Verdict, Version, Writer,
+    ReplicaReply, Verdict, Version, WriterId,
 };
 
 use super::{ProposerMachine, ProposerStep};
@@ -115,7 +115,7 @@ fn floor_hides_older_states_and_raises_new_versions() {
 
 #[test]
 fn new_key_gets_a_version_above_the_clusters_base_version() {
-    let base = Version::plain(Hlc::ZERO, Writer(1_700_000_000));
+    let base = Version::plain(Hlc::ZERO, WriterId(1_700_000_000));
     for (floor, built_on) in [(Version::default(), base), (v(8, 4), v(8, 4))] {
         let mut replicas = Replicas::new(3);
         replicas.cells[1].floor = Floor { written: Hlc(4), version: floor, ballot: b(4) };
@@ -173,15 +173,15 @@ fn write_time_is_never_before_that_of_the_base() {
 
 #[test]
 fn last_count_carries_into_the_writer_until_there_is_none() {
-    let last = |writer| Version { writer: Writer(writer), ..v(5, u32::MAX - 1) };
+    let last = |writer| Version { writer: WriterId(writer), ..v(5, u32::MAX - 1) };
     let mut replicas = Replicas::holding([Some(last(1)); 3]);
     replicas.run(&mut machine(1, replace()), b(10), EVERYWHERE);
-    assert_eq!(replicas.rows(), [Some(Version { writer: Writer(2), ..v(5, 2) }); 3]);
+    assert_eq!(replicas.rows(), [Some(Version { writer: WriterId(2), ..v(5, 2) }); 3]);
 
     let mut replicas = Replicas::holding([Some(last(u32::MAX)); 3]);
     assert_eq!(
         single_verdict(replicas.run(&mut machine(1, replace()), b(10), EVERYWHERE)),
-        Verdict::Exhausted
+        Verdict::VersionsExhausted
     );
 }
 
@@ -362,7 +362,7 @@ fn topology_change_restarts_the_ballot_with_prepare() {
         panic!("expected a prepare request")
     };
 
-    mine.move_to(placement(&[&[1, 2, 3], &[3, 4, 5]], &[]));
+    mine.switch_placement(placement(&[&[1, 2, 3], &[3, 4, 5]], &[]));
     for node in to {
         let late = replicas.handle(node.0, &request);
         assert_eq!(
@@ -411,7 +411,8 @@ fn kept_ballot_does_not_build_on_a_newer_record() {
     for (row, builds) in [(v(5, 0), true), (v(6, 0), false)] {
         let mut replicas = Replicas::holding([Some(row); 3]);
         let mut mine = machine(1, replace());
-        let ProposerStep::Send { request, .. } = mine.prepare_reusing(b(5), b(9), &reachable)
+        let ProposerStep::Send { request, .. } =
+            mine.prepare_with_reused_ballot(b(5), b(9), &reachable)
         else {
             panic!("expected a prepare request")
         };

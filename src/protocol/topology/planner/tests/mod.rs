@@ -2,7 +2,7 @@
 
 mod growth;
 
-use a3_types::{ClusterId, Epoch, Features, InstanceId, Topology, Writer};
+use a3_types::{ClusterId, Epoch, FeatureLevel, InstanceId, Topology, WriterId};
 use proptest::prelude::*;
 use uuid::Uuid;
 
@@ -12,7 +12,7 @@ fn member(node: u16, zone: Option<&str>, weight: u32) -> Member {
     Member {
         node: NodeNum(node),
         instance: InstanceId(Uuid::from_u128(u128::from(node))),
-        writer: Writer(u32::from(node)),
+        writer: WriterId(u32::from(node)),
         zone: zone.map(str::to_owned),
         weight,
         mesh_address: format!("10.0.0.{node}:50051"),
@@ -53,9 +53,9 @@ fn assert_valid(members: &[Member], rf: u8, ring: &[Vec<NodeNum>]) {
         rf,
         members: members.to_vec(),
         ring: ring.to_vec(),
-        next_writer: Writer(10_000),
+        next_writer: WriterId(10_000),
         moving: None,
-        features: Features::SUPPORTED,
+        features: FeatureLevel::SUPPORTED,
         data_losses: Vec::new(),
     };
     topology.check().unwrap();
