@@ -86,6 +86,10 @@ impl<'a> Cursor<'a, '_> {
         for (track, _) in &widths {
             self.move_past_label(node, *track);
         }
+        // A caption would hide the arrowhead of a request that arrives right after it.
+        if event.kind == EventKind::Request {
+            self.move_past_label(node, Track::Caption);
+        }
 
         // Stale reads often continue for a moment after their fault has healed. Most of their box
         // should still lie within the fault.
