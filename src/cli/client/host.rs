@@ -17,7 +17,7 @@ use crate::cli::dev_control::socket::dir_from_env;
 pub(in crate::cli) const HTTPS_PREFIX: &str = "https://";
 /// The address to use when `--host` is not given.
 pub(in crate::cli) const DEFAULT_ADDRESS: &str = "127.0.0.1:8001";
-/// The host names with which a command reaches a node of `a3 dev`.
+/// Host names that can refer to a local `a3 dev` node.
 pub(in crate::cli) const LOCAL_NAMES: [&str; 3] = ["localhost", "127.0.0.1", "0.0.0.0"];
 /// Redirects local ports in the shell of a lesson, in the form `8001=9001,8002=9002`.
 pub(in crate::cli) const LESSON_PORTS_VARIABLE: &str = "A3_LESSON_PORTS";

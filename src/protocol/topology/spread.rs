@@ -31,7 +31,7 @@ pub struct SlotDistribution {
     pub shares: Vec<MemberShare>,
     /// Whether every member is within one slot of the share that its weight calls for.
     pub even: bool,
-    /// Number of slots whose replicas are in fewer zones than possible.
+    /// Number of slots whose replicas span fewer zones than they could.
     pub narrow: usize,
     /// Warnings about the placement, ready to be shown to the operator.
     pub warnings: Vec<String>,
@@ -73,7 +73,7 @@ impl SlotDistribution {
             Slot::all().filter(|slot| spans_too_few_zones(topology, *slot, zones.len())).count();
         if narrow > 0 {
             warnings.push(format!(
-                "{narrow} of {} slots have their copies in fewer zones than possible",
+                "{narrow} of {} slots have copies that span fewer zones than they could",
                 Slot::COUNT
             ));
         }

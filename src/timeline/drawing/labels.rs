@@ -72,7 +72,7 @@ pub(super) fn remarked_event<'a>(
     response.into_iter().chain([request]).find(|event| event.note.is_some())
 }
 
-/// Returns the text above a highlighted box, which refers to a footnote.
+/// Returns the label above a highlighted box, including its footnote number.
 pub(super) fn tag(event: &TimelineEvent, footnote: usize) -> String {
     format!("{} ({footnote})", event.alert().unwrap_or("lost update?"))
 }
