@@ -253,7 +253,7 @@ impl Dev {
     /// Lets commands in other terminals notice that they bypass this cluster. The marker serves
     /// only that warning, so the cluster also starts if it cannot be written.
     fn create_marker(&self, cluster: &DevCluster) -> Option<ClusterMarker> {
-        if self.for_command {
+        if self.spawned_by_wrapper {
             return None;
         }
 

@@ -286,7 +286,7 @@ mod tests {
         let spread = SlotDistribution::from_topology(&topology);
         assert_eq!(spread.narrow, 1);
         assert!(
-            spread.warnings[0].starts_with("1 of 256 slots have their copies in fewer zones"),
+            spread.warnings[0].starts_with("1 of 256 slots have copies that span fewer zones"),
             "{spread:?}"
         );
     }
