@@ -1,5 +1,6 @@
 //! A client that lists all keys page by page at one node.
 
+use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,14 +21,23 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 const STUCK_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// A completed listing.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub(crate) struct List {
     /// The logical time at which the listing began.
     pub(crate) started_at: u64,
+    /// When the last page arrived.
+    pub(crate) finished_at: Instant,
     /// The weakest coverage that any page reported.
     pub(crate) coverage: Coverage,
     /// The keys in the order in which they were returned.
     pub(crate) listed: Vec<(Key, Option<Version>)>,
+}
+
+/// Omits the times, because an `Instant` prints differently in every run.
+impl fmt::Debug for List {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?} {:?}", self.coverage, self.listed)
+    }
 }
 
 /// Decided by a separate random stream, so that this client does not affect other runs.
@@ -50,16 +60,17 @@ pub(crate) async fn client(world: Arc<World>, deadline: Instant) {
 /// or `None` if the listing failed.
 pub(crate) async fn list(world: &World, index: usize, limit: usize) -> Option<Coverage> {
     let machine = &world.machines[index];
-    let mut list =
-        List { started_at: world.tick(), coverage: Coverage::Strict, listed: Vec::new() };
+    let started_at = world.tick();
     world.trace.log(format_args!("a client lists at {}, {limit} keys per page", machine.socket));
 
+    let mut coverage = Coverage::Strict;
+    let mut listed = Vec::new();
     let mut from = Bytes::new();
     loop {
         let page = read_page(world, machine, from.clone(), limit).await?;
-        list.coverage = list.coverage.min(coverage_of(&page));
+        coverage = coverage.min(coverage_of(&page));
         for item in page.items {
-            list.listed.push((item.key, item.outline.map(|outline| outline.version)));
+            listed.push((item.key, item.outline.map(|outline| outline.version)));
         }
 
         let Some(next) = page.next else { break };
@@ -70,7 +81,7 @@ pub(crate) async fn list(world: &World, index: usize, limit: usize) -> Option<Co
         from = next;
     }
 
-    let coverage = list.coverage;
+    let list = List { started_at, finished_at: Instant::now(), coverage, listed };
     world.trace.log(format_args!("{} listed: {list:?}", machine.socket));
     world.history.count(&format!("list: {coverage:?}"));
     world.lists.lock().push(list);

@@ -360,6 +360,12 @@ fn more_seeds_produce_the_same_trace() {
     check_replay(0..8);
 }
 
+/// Declared outside of `small`, so that an experiment runs nothing but the search.
+#[test]
+fn counterexample_is_shrunk_and_marked() {
+    small::self_test::shrink_and_report_an_isolated_node();
+}
+
 #[test]
 fn every_seed_holds() {
     check_seeds(runner::seeds_or(SEEDS));

@@ -96,7 +96,8 @@ fn wait_for_verdict(receiver: &Receiver<Verdict>, progress: &Progress, limits: L
             Err(RecvTimeoutError::Timeout) => {}
         }
     }
-    Err(Violation::new(TERMINATION, "the code hangs in an endless loop or a deadlock"))
+    Err(Violation::new(TERMINATION, "the code hangs in an endless loop or a deadlock")
+        .interrupting_run())
 }
 
 /// Tokio catches the panic of a task, so without this hook, it would look like a node's crash.
@@ -109,7 +110,8 @@ fn install_panic_hook() {
         };
 
         let explanation = format!("the code {panic}").replace('\n', " ");
-        progress.first_panic.get_or_init(|| Violation::from(explanation).happening_now());
+        let violation = Violation::from(explanation).happening_now().interrupting_run();
+        progress.first_panic.get_or_init(|| violation);
 
         // Shrinking repeats a panic many times, and one backtrace is enough.
         backtrace.call_once(|| default_hook(panic));
@@ -145,7 +147,9 @@ pub(crate) fn find_first<T: Send>(
 pub(crate) fn seeds_or(default: Range<u64>) -> Range<u64> {
     let Ok(wanted) = std::env::var("SIM_SEEDS") else { return default };
     let parsed = wanted.split_once("..").and_then(|(a, b)| Some(a.parse().ok()?..b.parse().ok()?));
-    parsed.unwrap_or_else(|| panic!("invalid SIM_SEEDS={wanted}; expected a range such as 0..200"))
+    parsed.filter(|seeds| !seeds.is_empty()).unwrap_or_else(|| {
+        panic!("invalid SIM_SEEDS={wanted}; expected a range such as 0..200, or 5..6 for seed 5")
+    })
 }
 
 #[cfg(test)]

@@ -11,7 +11,8 @@ use tokio::time::Instant;
 /// How many events an excerpt shows before each time of interest, unless `SIM_LINES` is set.
 const LEADING_EVENTS: usize = 50;
 /// How many faults it adds from before those events, because they may still be in effect.
-const EARLIER_FAULTS: usize = 15;
+/// Only the latest of each kind counts, so that frequent restarts do not crowd out a wiped disk.
+const EARLIER_FAULTS: usize = 30;
 
 pub(crate) struct Trace {
     enabled: bool,
@@ -33,6 +34,12 @@ impl Line {
     /// Whether the line reports a fault or another event that affects a whole node.
     fn is_fault(&self) -> bool {
         !self.is_call && !self.names_a_key()
+    }
+
+    /// Returns the words that name a fault's node and kind, such as "n1's disk is full".
+    fn fault_kind(&self) -> Vec<&str> {
+        let is_amount = |word: &&str| word.starts_with(|first: char| first.is_ascii_digit());
+        self.text.split_whitespace().filter(|word| !is_amount(word)).take(4).collect()
     }
 }
 
@@ -84,17 +91,23 @@ impl Trace {
         let lines: Vec<&Line> = all_lines.iter().filter(is_relevant).collect();
 
         let mut shown = BTreeSet::from([0]);
+        let mut window_starts = BTreeSet::new();
         for time in times {
             let end = lines.partition_point(|line| time.is_none_or(|time| line.at <= time));
             let start = end.saturating_sub(requested_count.unwrap_or(LEADING_EVENTS));
-            let earlier_faults = (0..start).rev().filter(|index| lines[*index].is_fault());
+            let mut kinds = BTreeSet::new();
+            let earlier_faults = (0..start)
+                .rev()
+                .filter(|index| lines[*index].is_fault())
+                .filter(|index| kinds.insert(lines[*index].fault_kind()));
             shown.extend(earlier_faults.take(EARLIER_FAULTS).chain(start..end));
+            window_starts.insert(start);
         }
 
         let mut excerpt = Vec::new();
         for &index in &shown {
-            if index > 0 && !shown.contains(&(index - 1)) {
-                excerpt.push("    ...");
+            if index > 0 && !shown.contains(&(index - 1)) && window_starts.contains(&index) {
+                excerpt.push("    ... (events omitted, except for the latest faults)");
             }
             excerpt.push(&lines[index].text);
         }
@@ -108,6 +121,7 @@ async fn excerpt_ends_at_the_violation_and_keeps_earlier_faults() {
     trace.log("3 nodes");
     trace.log("n1 crashes");
     for number in 0..500 {
+        trace.log(format_args!("n3 hangs for {number} ms"));
         trace.log(format_args!("n2 stores Key(a) {number}"));
         trace.log("n2 stores Key(b)");
     }

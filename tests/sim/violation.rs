@@ -18,6 +18,8 @@ pub(crate) struct Violation {
     /// Further evidence, in the notation of the trace.
     details: Vec<String>,
     when: When,
+    /// Whether the code panicked or hung, instead of failing a check.
+    pub(crate) interrupts_run: bool,
 }
 
 /// When a violation happened. Most are only detected much later, by the final checks.
@@ -52,6 +54,10 @@ impl Violation {
 
     pub(crate) fn happening_now(self) -> Self {
         self.at(When::Time(Instant::now()))
+    }
+
+    pub(crate) fn interrupting_run(self) -> Self {
+        Self { interrupts_run: true, ..self }
     }
 
     /// Says what went wrong, without the evidence.
@@ -91,6 +97,7 @@ impl From<String> for Violation {
             operations: Vec::new(),
             details: Vec::new(),
             when: When::EndOfRun,
+            interrupts_run: false,
         }
     }
 }

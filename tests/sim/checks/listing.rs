@@ -18,7 +18,7 @@ pub(super) fn all(world: &World, events: &[Event<'_>]) -> Verdict {
     let lists = world.lists.lock().clone();
     for list in &lists {
         check_listing(world, events, list)
-            .map_err(|reason| Violation::from(reason).at(When::Tick(list.started_at)))?;
+            .map_err(|reason| Violation::from(reason).at(When::Time(list.finished_at)))?;
     }
     Ok(())
 }

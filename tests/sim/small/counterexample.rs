@@ -61,6 +61,14 @@ pub(super) fn try_plan(plan: Plan) -> Option<Counterexample> {
         None => Timeline::default(),
     };
 
+    // Whatever happens after a panic is only a consequence of it.
+    if violation.interrupts_run
+        && let [Some(panicked_at)] = violation.times(&world.history)[..]
+    {
+        let end_ms = EPOCH_MS + (world.trace.seconds(panicked_at) * 1_000.0).round() as u64;
+        while timeline.events.pop_if(|event| event.at_ms > end_ms).is_some() {}
+    }
+
     // The story does not include the cleanup, in which faults are healed and messages abandoned.
     let is_cleanup = |kind| matches!(kind, EventKind::Healed | EventKind::Lost);
     while timeline.events.pop_if(|event| is_cleanup(event.kind)).is_some() {}

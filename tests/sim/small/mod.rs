@@ -9,6 +9,7 @@ mod counterexample;
 mod execution;
 mod plan;
 mod report;
+pub(crate) mod self_test;
 mod shrink;
 mod workloads;
 
@@ -69,7 +70,7 @@ fn with_final_read(found: Counterexample) -> Counterexample {
     let mut plan = found.plan.clone();
     let read = PlannedRequest { verb: Verb::Get, delay_ms: 0, ..last };
     plan.rounds.push(Round { requests: vec![read], faults: Vec::new() });
-    try_plan(plan).unwrap_or(found)
+    try_plan(plan).filter(|extended| !extended.is_internal).unwrap_or(found)
 }
 
 fn describe_search(seeds: Range<u64>) -> String {

@@ -13,7 +13,6 @@ const STORY_LINES_MAX: usize = 80;
 
 /// Saves the picture, and returns the text to print.
 pub(super) fn publish(seed: u64, found: &Counterexample) -> String {
-    let timeline = marked_timeline(found);
     let mut paragraphs = vec![format!("seed {seed}: {}", found.violation.summary())];
     if found.is_internal {
         paragraphs.push(
@@ -22,22 +21,22 @@ pub(super) fn publish(seed: u64, found: &Counterexample) -> String {
     }
 
     let mut footer = format!("replay:  SIM_SEEDS={seed}..{} cargo test --test sim small", seed + 1);
-    if !timeline.events.is_empty() {
-        paragraphs.push(story(&timeline.events));
-        footer += &format!("\npicture: {}", save_picture(timeline).display());
+    if !found.timeline.events.is_empty() {
+        paragraphs.push(story(found));
+        footer += &format!("\npicture: {}", save_picture(&picture(found)).display());
     }
     paragraphs.push(footer);
     paragraphs.join("\n\n")
 }
 
-fn save_picture(mut timeline: Timeline) -> PathBuf {
+pub(super) fn picture(found: &Counterexample) -> String {
+    let mut timeline = marked_timeline(found);
+
     // A message is drawn as lost only if its sender has given up, which may be after the story.
     let events = &mut timeline.events;
     for index in 0..events.len() {
         let follows = Some(index);
-        if events[index].kind == EventKind::Sent
-            && events.iter().all(|event| event.follows != follows)
-        {
+        if is_undelivered(found, index) && events.iter().all(|event| event.follows != follows) {
             let at_ms = events[events.len() - 1].at_ms;
             events.push(TimelineEvent {
                 kind: EventKind::Lost,
@@ -47,16 +46,19 @@ fn save_picture(mut timeline: Timeline) -> PathBuf {
             });
         }
     }
+    a3_timeline::draw(&timeline)
+}
 
+fn save_picture(svg: &str) -> PathBuf {
     let directory = Path::new(env!("CARGO_TARGET_TMPDIR"));
     let path = directory.join("counterexample.svg");
     std::fs::create_dir_all(directory).expect("the build directory is writable");
-    std::fs::write(&path, a3_timeline::draw(&timeline)).expect("the build directory is writable");
+    std::fs::write(&path, svg).expect("the build directory is writable");
     path
 }
 
 /// Returns the timeline with a note on each offending request, and on no other.
-pub(super) fn marked_timeline(found: &Counterexample) -> Timeline {
+fn marked_timeline(found: &Counterexample) -> Timeline {
     let mut timeline = found.timeline.clone();
     let events = &mut timeline.events;
     for event in events.iter_mut() {
@@ -85,11 +87,12 @@ pub(super) fn marked_timeline(found: &Counterexample) -> Timeline {
 }
 
 /// Returns one line per event. The offending requests are marked with an arrow.
-pub(super) fn story(events: &[TimelineEvent]) -> String {
+pub(super) fn story(found: &Counterexample) -> String {
+    let events = marked_timeline(found).events;
     let started_at_ms = events.first().map_or(0, |event| event.at_ms);
     let mut lines = Vec::new();
     for (index, event) in events.iter().enumerate() {
-        let is_undelivered = is_undelivered(events, index);
+        let is_undelivered = is_undelivered(found, index);
         let is_routine =
             matches!(event.kind, EventKind::Sent | EventKind::Reply) && !is_undelivered;
         if is_routine && events.len() > FULL_STORY_LINES_MAX {
@@ -109,7 +112,13 @@ pub(super) fn story(events: &[TimelineEvent]) -> String {
     lines.join("\n")
 }
 
-fn is_undelivered(events: &[TimelineEvent], index: usize) -> bool {
+fn is_undelivered(found: &Counterexample, index: usize) -> bool {
+    // A message that causes a panic or a hang leaves no record of its arrival either.
+    if found.violation.interrupts_run {
+        return false;
+    }
+
+    let events = &found.timeline.events;
     let is_arrival =
         |later: &TimelineEvent| later.follows == Some(index) && later.kind != EventKind::Lost;
     events[index].kind == EventKind::Sent && !events[index..].iter().any(is_arrival)
