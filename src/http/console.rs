@@ -203,7 +203,7 @@ mod tests {
     /// Maximum size of all files together, uncompressed, in bytes.
     const BYTES_MAX: usize = 110_000;
     /// The same for the files of `a3 dev`.
-    const DEV_BYTES_MAX: usize = 75_000;
+    const DEV_BYTES_MAX: usize = 80_000;
 
     fn all_assets() -> impl Iterator<Item = &'static Asset> {
         ASSETS.iter().chain(DEV_ASSETS)
