@@ -77,7 +77,7 @@ fn host_name_gives_the_number_and_only_the_first_hosts_bootstrap() {
     for host in ["a3", "a3-7d9f8-x2x4z", "a3-", "a3-65535", ""] {
         assert!(load_error(&on(host)).contains("does not end in a number"), "{host}");
     }
-    assert!(load_error(&environment(&[("REJOIN", "true")])).contains("REJOIN needs SEEDS"));
+    assert!(load_error(&environment(&[("REJOIN", "true")])).contains("REJOIN requires SEEDS"));
 }
 
 /// Returns a valid value for the setting that differs from its default.

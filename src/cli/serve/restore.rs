@@ -173,6 +173,6 @@ mod tests {
         let two = summary_for(2, true);
         assert!(two.contains("will not serve"), "{two}");
         assert!(two.contains("recover.md"), "{two}");
-        assert!(summary_for(1, false).contains("nor an earlier\nrestore of this file"));
+        assert!(summary_for(1, false).contains("or any earlier\nrestore of this file"));
     }
 }
