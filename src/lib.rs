@@ -62,7 +62,6 @@
 
 pub mod cli;
 pub mod config;
-mod former_names;
 pub mod http;
 pub mod mesh;
 pub mod rest;
