@@ -164,6 +164,25 @@ fn prompt_has_history_and_editing_and_a_signal_restores_the_terminal() {
 }
 
 #[test]
+fn learner_who_quits_between_lessons_continues_with_the_next() {
+    let home = tempfile::tempdir().unwrap();
+    for name in ["one.md", "two.md"] {
+        std::fs::write(home.path().join(name), "# Mine\n    $ true\n").unwrap();
+    }
+    let line = format!("a3 learn one.md two.md --base-port {}", free_ports());
+    let mut learner = Terminal::start(home.path(), &line);
+
+    for last_answer in ["again", "quit"] {
+        learner.answer("Press Enter to run it >", "");
+        learner.answer("Press Enter to begin \"Mine\" >", last_answer);
+    }
+    let (code, text) = learner.finish();
+
+    assert_eq!(code, 0, "{text}");
+    assert!(text.ends_with("To continue, run: a3 learn two.md\n"), "{text}");
+}
+
+#[test]
 fn output_of_commands_fits_the_terminal() {
     let home = tempfile::tempdir().unwrap();
     let (dev, _) = dev(home.path(), "");

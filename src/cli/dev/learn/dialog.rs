@@ -121,12 +121,11 @@ impl<'a> Dialog<'a> {
 
         let completed_lessons = &self.progress.completed_lessons;
         while let Some((chosen, later)) = lessons[completed_lessons.get()..].split_first() {
+            let index = completed_lessons.get();
             let next = later.first().map(|chosen| &chosen.lesson);
             match self.run_lesson(&chosen.lesson, next).await {
-                Ok(()) | Err(LessonExit::Next) => {
-                    completed_lessons.set(completed_lessons.get() + 1)
-                }
-                Err(LessonExit::Restart) => {}
+                Ok(()) | Err(LessonExit::Next) => completed_lessons.set(index + 1),
+                Err(LessonExit::Restart) => completed_lessons.set(index),
                 Err(LessonExit::Quit) => break,
                 Err(LessonExit::Failed(error)) => return Err(error),
             }
@@ -164,8 +163,11 @@ impl<'a> Dialog<'a> {
         }
 
         self.show_paged(0, &self.render_paragraphs(&[&renaming.text(&lesson.end)])).await?;
-        let prompt = next.map(|next| format!("Press Enter to begin \"{}\"", next.heading()));
-        self.wait_for_enter(prompt.as_deref().unwrap_or("Press Enter to finish")).await
+        let Some(next) = next else { return self.wait_for_enter("Press Enter to finish").await };
+
+        // A learner who quits between two lessons should continue with the second one.
+        self.progress.completed_lessons.update(|count| count + 1);
+        self.wait_for_enter(&format!("Press Enter to begin \"{}\"", next.heading())).await
     }
 
     /// Begins a lesson, first offering to reconfigure the cluster if necessary.
