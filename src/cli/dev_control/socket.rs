@@ -281,8 +281,8 @@ pub(in crate::cli) async fn find_cluster_dir() -> Result<PathBuf, CliError> {
     match &running_clusters(&temp_dir).await?[..] {
         [dir] => Ok(dir.clone()),
         [] => Err(CliError::Unavailable(format!(
-            "a3 dev is not running (looked in {}/{DIR_PREFIX}*); start it in another terminal, \
-             or set --dir",
+            "a3 dev is not running (looked in {}/{DIR_PREFIX}*); start it in another terminal. \
+             If you started it with --dir, pass the same --dir here or set A3_DEV_DIR",
             temp_dir.display()
         ))),
         dirs => {

@@ -111,15 +111,14 @@ impl<'a> Narrator<'a> {
     }
 
     fn describe_lost_update(&self, version: Version, usage: &VersionUsage<'_>) -> String {
-        let record = if version == Version::default() {
-            "no value".into()
+        let reading = if version == Version::default() {
+            "The key was found absent".into()
         } else {
-            self.names.describe_record(version)
+            format!("The same version, {}, was read", self.names.describe_record(version))
         };
         format!(
-            "The same version, {record}, was read {} times and then overwritten {} times without \
-             a condition. If the writes were based on those reads, only one of the updates \
-             survives",
+            "{reading} {} times and then overwritten {} times without a condition. If the writes \
+             were based on those reads, only one of the updates survives",
             usage.read_count(),
             usage.overwrites.len(),
         )
