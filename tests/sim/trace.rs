@@ -11,7 +11,7 @@ use tokio::time::Instant;
 /// How many events an excerpt shows before each time of interest, unless `SIM_LINES` is set.
 const LEADING_EVENTS: usize = 50;
 /// How many faults it adds from before those events, because they may still be in effect.
-/// Only the latest of each kind counts, so that frequent restarts do not crowd out a wiped disk.
+/// Only the latest of each kind counts, so that frequent restarts do not hide a wiped disk.
 const EARLIER_FAULTS: usize = 30;
 
 pub(crate) struct Trace {

@@ -31,7 +31,7 @@ pub(super) enum SharedReader {
 }
 
 impl Watches {
-    /// Returns the shared feed if it is running. Otherwise, starts it and returns `None` for now.
+    /// Returns the shared feed if it is running. Otherwise, starts it and returns `None`.
     pub(super) fn shared_feed(self: &Arc<Self>) -> Option<Arc<Feed>> {
         let mut shared = self.shared_reader.lock();
         match &*shared {

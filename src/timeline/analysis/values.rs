@@ -36,7 +36,7 @@ impl<'a> ValueNames<'a> {
         let hidden_suffix_chars = common_suffix_chars(&values).saturating_sub(CONTEXT_CHARS);
         let mut names = Self { hidden_suffix_chars, ..Self::default() };
 
-        // A value keeps its number, for example when a lease is renewed, until it is acquired anew.
+        // A value keeps its number, for example when a lease is renewed, until it is reacquired.
         let acquisitions = acquisitions(observations, links, records);
         let mut count_by_name: BTreeMap<String, usize> = BTreeMap::new();
         let mut number_by_value = BTreeMap::new();

@@ -3,7 +3,7 @@
 //! Real programs poll, retry and renew, so most of their events say nothing new. Until the story
 //! fits into a picture, it is shortened in three steps:
 //!
-//! 1. Identical requests are folded into one, such as "GET ×20" (`operations`).
+//! 1. Identical requests are collapsed into one, such as "GET ×20" (`operations`).
 //! 2. Messages between nodes are left out, starting with the most routine ones (`messages`).
 //! 3. Whole stretches of time are skipped, sparing the anomalies and their causes (`excerpt`).
 //!
@@ -26,7 +26,7 @@ use outline::Outline;
 
 /// No readable picture has more events than this, so longer selections are not even measured.
 const MEASURED_EVENTS_MAX: usize = 400;
-/// Text has space to spare, so it folds only repetitions that are too long to be typed by hand.
+/// Text has space to spare, so it collapses only runs that are too long to type by hand.
 const TEXT_REPETITIONS_MIN: usize = 5;
 
 /// The part of a timeline that is shown to a reader.
@@ -63,9 +63,9 @@ pub(crate) enum Fit {
 impl Story {
     /// Returns the most detailed story that fits, according to `measure`.
     pub(crate) fn select(timeline: &Timeline, measure: impl Fn(&Self) -> Fit) -> Self {
-        let unfolded = Outline::unfolded(timeline);
-        let folded = Outline::folded(timeline, 3);
-        let tightly_folded = Outline::tightly_folded(timeline);
+        let uncollapsed = Outline::uncollapsed(timeline);
+        let collapsed = Outline::collapsed(timeline, 3);
+        let tightly_collapsed = Outline::tightly_collapsed(timeline);
         let fit = |outline: &Outline<'_>, is_selected: &[bool]| {
             if is_selected.iter().filter(|is_selected| **is_selected).count() > MEASURED_EVENTS_MAX
             {
@@ -75,15 +75,15 @@ impl Story {
         };
 
         let attempts = [
-            (&unfolded, Importance::Routine, Fit::Column),
-            (&folded, Importance::Acknowledgment, Fit::Column),
-            (&folded, Importance::Read, Fit::Column),
-            (&folded, Importance::Write, Fit::Column),
-            (&tightly_folded, Importance::Write, Fit::Column),
-            (&tightly_folded, Importance::Trouble, Fit::Column),
-            (&tightly_folded, Importance::Write, Fit::Screen),
-            (&tightly_folded, Importance::Trouble, Fit::Screen),
-            (&tightly_folded, Importance::Essential, Fit::Screen),
+            (&uncollapsed, Importance::Routine, Fit::Column),
+            (&collapsed, Importance::Acknowledgment, Fit::Column),
+            (&collapsed, Importance::Read, Fit::Column),
+            (&collapsed, Importance::Write, Fit::Column),
+            (&tightly_collapsed, Importance::Write, Fit::Column),
+            (&tightly_collapsed, Importance::Trouble, Fit::Column),
+            (&tightly_collapsed, Importance::Write, Fit::Screen),
+            (&tightly_collapsed, Importance::Trouble, Fit::Screen),
+            (&tightly_collapsed, Importance::Essential, Fit::Screen),
         ];
         for (outline, importance_min, space) in attempts {
             let is_selected = outline.select(importance_min);
@@ -92,8 +92,8 @@ impl Story {
             }
         }
 
-        let fits = |is_selected: &[bool]| fit(&tightly_folded, is_selected) <= Fit::Screen;
-        tightly_folded.assemble(&excerpt::select(&tightly_folded, &fits))
+        let fits = |is_selected: &[bool]| fit(&tightly_collapsed, is_selected) <= Fit::Screen;
+        tightly_collapsed.assemble(&excerpt::select(&tightly_collapsed, &fits))
     }
 
     /// Returns a story with every event.
@@ -103,7 +103,7 @@ impl Story {
 
     /// Returns a story with the last `count` events, and the operations that they belong to.
     pub fn latest(timeline: &Timeline, count: usize) -> Self {
-        let outline = Outline::unfolded(timeline);
+        let outline = Outline::uncollapsed(timeline);
         let first = timeline.events.len().saturating_sub(count);
 
         let mut is_selected: Vec<_> =
@@ -116,7 +116,7 @@ impl Story {
 
     /// Returns a story that leaves out nothing but long repetitions.
     pub fn without_repetitions(timeline: &Timeline) -> Self {
-        let outline = Outline::folded(timeline, TEXT_REPETITIONS_MIN);
+        let outline = Outline::collapsed(timeline, TEXT_REPETITIONS_MIN);
         outline.assemble(&outline.select(Importance::Routine))
     }
 

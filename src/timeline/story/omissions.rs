@@ -24,7 +24,7 @@ const CATEGORIES: [Category; 9] = [
     }),
 ];
 
-/// The number of missing events in each of the [`CATEGORIES`]. A folded request is not missing.
+/// The number of missing events in each of the [`CATEGORIES`]. A collapsed request is not missing.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Omissions([usize; CATEGORIES.len()]);
 

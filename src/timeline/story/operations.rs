@@ -1,4 +1,4 @@
-//! Pairs requests with their responses, and folds identical operations into one.
+//! Pairs requests with their responses, and collapses identical operations into one.
 //!
 //! The recording does not identify clients, so operations are identical if they send the same
 //! request to the same node and have the same outcome. Other requests may come in between, which
@@ -119,25 +119,25 @@ pub(super) fn renewals(events: &[TimelineEvent]) -> BTreeMap<usize, usize> {
     originals
 }
 
-/// Folds every run of at least `repetitions_min` identical operations into one.
-pub(super) fn fold(
+/// Collapses every run of at least `repetitions_min` identical operations into one.
+pub(super) fn collapse(
     events: &[TimelineEvent],
     operations: &[Operation],
     repetitions_min: usize,
 ) -> Vec<Operation> {
-    let mut folded = Vec::new();
+    let mut collapsed = Vec::new();
     for Run { members, .. } in find_runs(events, operations) {
         if members.len() < repetitions_min {
-            folded.extend(members);
+            collapsed.extend(members);
         } else {
             let response = members.iter().filter_map(|member| member.response).max();
             let duration_ms = members.iter().map(|member| member.duration_ms).fold(0, u64::max);
-            folded.push(Operation { response, count: members.len(), duration_ms, ..members[0] });
+            collapsed.push(Operation { response, count: members.len(), duration_ms, ..members[0] });
         }
     }
 
-    folded.sort_unstable_by_key(|operation| operation.request);
-    folded
+    collapsed.sort_unstable_by_key(|operation| operation.request);
+    collapsed
 }
 
 struct Run {

@@ -8,7 +8,7 @@ use crate::{EventKind, Timeline, TimelineEvent};
 
 pub(super) struct Outline<'a> {
     pub(super) timeline: &'a Timeline,
-    /// The operations that remain after folding, in the order of their requests.
+    /// The operations that remain after collapsing, in the order of their requests.
     pub(super) operations: Vec<Operation>,
     /// For each event, the remaining operation that it belongs to.
     pub(super) owners: Vec<Option<Operation>>,
@@ -16,33 +16,36 @@ pub(super) struct Outline<'a> {
 }
 
 impl<'a> Outline<'a> {
-    pub(super) fn unfolded(timeline: &'a Timeline) -> Self {
+    pub(super) fn uncollapsed(timeline: &'a Timeline) -> Self {
         Self::new(timeline, operations::pair(&timeline.events))
     }
 
-    pub(super) fn folded(timeline: &'a Timeline, repetitions_min: usize) -> Self {
+    pub(super) fn collapsed(timeline: &'a Timeline, repetitions_min: usize) -> Self {
         let events = &timeline.events;
-        Self::new(timeline, operations::fold(events, &operations::pair(events), repetitions_min))
+        Self::new(
+            timeline,
+            operations::collapse(events, &operations::pair(events), repetitions_min),
+        )
     }
 
-    /// Folds even pairs of identical operations, and leaves out hedged requests.
-    pub(super) fn tightly_folded(timeline: &'a Timeline) -> Self {
+    /// Collapses even pairs of identical operations, and leaves out hedged requests.
+    pub(super) fn tightly_collapsed(timeline: &'a Timeline) -> Self {
         let events = &timeline.events;
         let operations = operations::without_hedges(events, &operations::pair(events));
-        Self::new(timeline, operations::fold(events, &operations, 2))
+        Self::new(timeline, operations::collapse(events, &operations, 2))
     }
 
     fn new(timeline: &'a Timeline, operations: Vec<Operation>) -> Self {
         let events = &timeline.events;
-        let unfolded = operations::pair(events);
+        let uncollapsed = operations::pair(events);
         let operation_at: BTreeMap<_, _> = operations
             .iter()
             .flat_map(|operation| [(operation.request, *operation), (operation.end(), *operation)])
             .collect();
 
-        let requests = messages::owners(events, &unfolded);
+        let requests = messages::owners(events, &uncollapsed);
         let fates = messages::fates(events);
-        let purposes = purposes(events, &unfolded, &operation_at);
+        let purposes = purposes(events, &uncollapsed, &operation_at);
 
         let mut outline = Self { timeline, operations, owners: Vec::new(), importance: Vec::new() };
         for (index, event) in events.iter().enumerate() {
@@ -69,10 +72,10 @@ impl<'a> Outline<'a> {
     }
 }
 
-/// Describes each of the `unfolded` operations, keyed by the index of its request.
+/// Describes each of the `uncollapsed` operations, keyed by the index of its request.
 fn purposes(
     events: &[TimelineEvent],
-    unfolded: &[Operation],
+    uncollapsed: &[Operation],
     remaining: &BTreeMap<usize, Operation>,
 ) -> BTreeMap<usize, Purpose> {
     let is_rejected_vote = |index: &usize| events[*index].is_vote() && events[*index].failed;
@@ -88,5 +91,5 @@ fn purposes(
             has_written: operation.written_rank(events).is_some(),
         }
     };
-    unfolded.iter().map(|operation| (operation.request, purpose(operation))).collect()
+    uncollapsed.iter().map(|operation| (operation.request, purpose(operation))).collect()
 }

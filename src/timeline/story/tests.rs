@@ -150,7 +150,7 @@ fn short_timeline_is_told_in_full() {
 }
 
 #[test]
-fn concurrent_polls_fold_by_node_and_outcome() {
+fn concurrent_polls_collapse_by_node_and_outcome() {
     let mut cluster = Cluster::default();
     cluster.toggle_cut(2);
     cluster.repeat(1000, |cluster| cluster.get(2).get(2).get(1));
@@ -208,7 +208,7 @@ fn long_values_with_the_same_label_are_neither_repetitions_nor_hedges() {
         cluster.respond();
     }
 
-    let operations = Outline::tightly_folded(&cluster.timeline()).operations;
+    let operations = Outline::tightly_collapsed(&cluster.timeline()).operations;
     assert_eq!(Vec::from_iter(operations.iter().map(|operation| operation.count)), [10, 10]);
 }
 
@@ -452,8 +452,8 @@ proptest! {
         );
         assert_eq!(Story::complete(&timeline).timeline, timeline);
 
-        let folded = Story::without_repetitions(&timeline);
-        for story in [selected, folded, Story::latest(&timeline, 20)] {
+        let collapsed = Story::without_repetitions(&timeline);
+        for story in [selected, collapsed, Story::latest(&timeline, 20)] {
             assert_order_and_state_are_kept(&timeline, &story);
             assert_accounted_for(&timeline, &story, "stale read", is_anomaly);
             assert_accounted_for(&timeline, &story, "fault", is_fault);

@@ -26,7 +26,7 @@ pub(super) struct TimelineArgs {
     /// Start at this Unix time, in milliseconds, or this long ago, such as 10s.
     #[arg(long, value_name = "TIME", value_parser = parse_since)]
     since: Option<u64>,
-    /// Show every event, instead of folding repetitions and fitting the diagram to a screen.
+    /// Show every event, instead of collapsing repetitions and fitting the diagram to a screen.
     #[arg(long)]
     all: bool,
     /// Cluster directory [default: A3_DEV_DIR, or the directory of the cluster that was started
@@ -79,11 +79,11 @@ impl TimelineArgs {
 
         let timeline = fetch(&dir, key, self.since).await?;
 
-        // Scripts and lessons count lines, so only a terminal gets folded text.
-        let should_fold = !self.all && io::stdout().is_terminal();
+        // Scripts and lessons count lines, so only a terminal gets collapsed text.
+        let should_collapse = !self.all && io::stdout().is_terminal();
         let rendered = match self.format {
             TimelineFormat::Json => return output::print_json(&timeline),
-            TimelineFormat::Text if !should_fold => render_text(&Story::complete(&timeline)),
+            TimelineFormat::Text if !should_collapse => render_text(&Story::complete(&timeline)),
             TimelineFormat::Text => render_text(&Story::without_repetitions(&timeline)),
             TimelineFormat::Svg if self.all => draw_story(&Story::complete(&timeline)),
             TimelineFormat::Svg => draw(&timeline),
