@@ -39,6 +39,15 @@ fn is_unsupported(error: &io::Error) -> bool {
     Errno::from_io_error(error).is_some_and(|errno| unsupported.contains(&errno))
 }
 
+/// Whether the file exists and is not empty.
+pub(crate) fn is_non_empty(path: &Path) -> io::Result<bool> {
+    match fs::metadata(path) {
+        Ok(meta) => Ok(meta.len() > 0),
+        Err(e) if e.kind() == ErrorKind::NotFound => Ok(false),
+        Err(e) => Err(e),
+    }
+}
+
 /// Whether a write failed because of a full disk, an exhausted quota or a file size limit.
 pub(crate) fn is_out_of_space(error: &io::Error) -> bool {
     matches!(

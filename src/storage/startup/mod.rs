@@ -14,10 +14,11 @@ use std::path::{Path, PathBuf};
 use a3_ports::{Entropy, log};
 use a3_types::memory::MemoryPlan;
 use a3_types::{Identity, NodeNum, PrefixRules, Renewal};
+use rusqlite::{Connection, ErrorCode};
 use rustix::fs::{FlockOperation, fcntl_lock};
 
 use super::database::connection::{self, Role, SyncMode};
-use super::database::files::{is_out_of_space, sync_directory};
+use super::database::files::{is_non_empty, is_out_of_space, sync_directory};
 use super::database::migrations::SCHEMA_VERSION;
 use super::database::open_error::OpenError;
 use super::engine::Engine;
@@ -85,14 +86,30 @@ pub(crate) fn open(
             .map_err(|e| OpenError::damaged(&dir.database_path(), &e))?;
         identity.unconfirmed_mark = Some(mark);
     }
-    dir.record_open(&identity, SCHEMA_VERSION)
-        .map_err(|source| OpenError::Io { path: options.data_dir.clone(), source })?;
+
+    let io_error = |source| OpenError::Io { path: options.data_dir.clone(), source };
+    if !is_non_empty(&dir.wal_path()).map_err(io_error)? {
+        start_log(&engine.conn, options.durability)
+            .map_err(|e| OpenError::sqlite(&dir.database_path(), &e))?;
+    }
+    dir.record_open(&identity, SCHEMA_VERSION).map_err(io_error)?;
 
     if checks.reader_role == Role::Reader {
         connection::enable_mmap(&engine.conn)
             .map_err(|e| OpenError::sqlite(&dir.database_path(), &e))?;
     }
     Ok((identity, engine, checks))
+}
+
+/// Makes a durable no-op commit, so that the next startup can take an empty log for a lost one.
+fn start_log(conn: &Connection, durability: SyncMode) -> rusqlite::Result<()> {
+    connection::set_synchronous(conn, SyncMode::Full)?;
+    match conn.pragma_update(None, "user_version", SCHEMA_VERSION) {
+        // A node with a full disk must still start, because it can serve reads.
+        Err(error) if error.sqlite_error_code() == Some(ErrorCode::DiskFull) => {}
+        result => result?,
+    }
+    connection::set_synchronous(conn, durability)
 }
 
 /// Deletes the node's Paxos promises if the identity file records a disk rollback.
@@ -245,8 +262,6 @@ mod tests {
     use std::io::{BufRead as _, BufReader, Read as _};
     use std::os::unix::fs::MetadataExt as _;
     use std::process::{Command, Stdio};
-
-    use rusqlite::Connection;
 
     use super::*;
 

@@ -5,6 +5,7 @@
 //! lock                 locked while a process uses the directory; contains its process id
 //! identity             the node's identity, and how its last process ended; outlives the database
 //! a3.db                the database, with a3.db-wal and a3.db-shm while it is open
+//! a3.db-wal.link       a hard link to the log, which shows whether a deleted log was merged first
 //! spare                reserves 1 MiB, and is deleted if the disk is full at startup
 //! backup.tmp           a backup in progress; the next start deletes one that a crash left
 //! restoring            a backup is being restored: no node starts until that is done
@@ -23,6 +24,9 @@
 //!   (docs/internals/recovery.md). Without other members, the start fails.
 //! - A log is never used with another database: it is set aside before a new database is created.
 
+mod log_link;
+mod problem;
+
 use std::fs::{self, File, OpenOptions, Permissions, TryLockError};
 use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt as _;
@@ -35,8 +39,9 @@ use parking_lot::Mutex;
 use rustix::fs::Mode;
 use serde::{Deserialize, Serialize};
 
-use crate::database::files::sync_directory;
+use crate::database::files::{is_non_empty, sync_directory};
 use crate::{OpenError, disk_space};
+pub use problem::DatabaseProblem;
 
 metrics::table! {
     pub(crate) STORE_SET_ASIDE: Counter = "a3_store_set_aside_total",
@@ -48,15 +53,13 @@ pub(crate) const DATABASE_FILE: &str = "a3.db";
 pub(crate) const LOCK_FILE: &str = "lock";
 const IDENTITY_FILE: &str = "identity";
 const WAL_FILE: &str = "a3.db-wal";
+const WAL_LINK_FILE: &str = "a3.db-wal.link";
 const SHM_FILE: &str = "a3.db-shm";
 const ARCHIVED_DATABASE: &str = "a3.db.left";
 /// Exists while a backup is being restored into the directory.
 pub(crate) const RESTORE_MARKER_FILE: &str = "restoring";
 /// The temporary copy for a backup in progress. If a crash leaves it behind, startup deletes it.
 const BACKUP_FILE: &str = "backup.tmp";
-
-/// Releases with at least this schema version always write [`LastRun::had_wal_content`].
-const FIRST_SCHEMA_WITH_WAL_FLAG: u32 = 7;
 
 /// How the last process to use the directory exited, and what state it left behind.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -67,7 +70,7 @@ pub(super) struct LastRun {
     pub(super) running: bool,
     /// Whether the write-ahead log was non-empty when the database was last opened. Only a clean
     /// shutdown empties the log, so finding it empty after a crash means that data was lost.
-    /// Releases with a schema older than [`FIRST_SCHEMA_WITH_WAL_FLAG`] do not write this field.
+    /// The first release does not write this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "logged")]
     pub(super) had_wal_content: Option<bool>,
@@ -78,6 +81,10 @@ pub(super) struct LastRun {
     /// Any damage that was found while the node was serving.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) damage: Option<String>,
+    /// Whether [`WAL_LINK_FILE`], if it exists, is this run's log. An older release leaves a stale
+    /// link behind, but it also drops this field.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    has_log_link: bool,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -216,7 +223,7 @@ impl DataDir {
         remove_temp_copy(&self.backup_path());
 
         let has_database = is_non_empty(&self.database_path()).map_err(io_error)?;
-        let IdentityFile { mut identity, last_run } = match fs::read(&path) {
+        let file: IdentityFile = match fs::read(&path) {
             Ok(bytes) => serde_json::from_slice(&bytes)
                 .map_err(|e| OpenError::Identity { path: path.clone(), reason: e.to_string() })?,
             Err(e) if e.kind() == io::ErrorKind::NotFound && !has_database => {
@@ -229,52 +236,29 @@ impl DataDir {
             }
             Err(e) => return Err(io_error(e)),
         };
-        if identity.node != node {
+        if file.identity.node != node {
             return Err(OpenError::OtherNode {
                 path: self.path.clone(),
-                found: identity.node,
+                found: file.identity.node,
                 wanted: node,
             });
         }
 
-        let damage = self.known_damage(&identity, &last_run, has_database).map_err(io_error)?;
+        let problem = problem::find(&self.path, &file).map_err(io_error)?;
+        let IdentityFile { mut identity, last_run } = file;
         *self.last_run.lock() = last_run;
-        if let Some(damage) = damage {
-            return self.set_aside_damaged_database(identity, &damage, now_ms, entropy);
+        if let Some(problem) = problem {
+            return self.set_aside_damaged_database(
+                identity,
+                &problem.to_string(),
+                now_ms,
+                entropy,
+            );
         }
 
         identity.generation += 1;
         self.save_identity(&identity).map_err(io_error)?;
         Ok(identity)
-    }
-
-    /// Returns any damage that is evident without opening the database.
-    fn known_damage(
-        &self,
-        identity: &Identity,
-        last_run: &LastRun,
-        has_database: bool,
-    ) -> io::Result<Option<String>> {
-        if identity.generation == 0 {
-            return Ok(None);
-        }
-        if !has_database {
-            return Ok(Some("the database file is missing".into()));
-        }
-        if let Some(damage) = &last_run.damage {
-            return Ok(Some(damage.clone()));
-        }
-
-        let log_lost = match last_run.had_wal_content {
-            Some(true) => !is_non_empty(&self.wal_path())?,
-            // An older release removed the `logged` field when it tried to open this database and
-            // rejected the schema. SQLite checkpointed the log before deleting it, so no data was
-            // lost.
-            None if last_run.schema_version >= Some(FIRST_SCHEMA_WITH_WAL_FLAG) => false,
-            Some(false) | None => !self.wal_path().try_exists()?,
-        };
-        let log_lost = last_run.running && log_lost;
-        Ok(log_lost.then(|| "its write-ahead log is missing after an unclean shutdown".into()))
     }
 
     /// Moves the damaged database aside, and durably creates the identity of a new instance.
@@ -352,13 +336,39 @@ impl DataDir {
         }
     }
 
+    /// Deletes a file in the directory, if it exists.
+    fn remove(&self, name: &str) -> io::Result<()> {
+        match fs::remove_file(self.path.join(name)) {
+            Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
+            result => result,
+        }
+    }
+
     /// Records in the identity file that the database is open with this schema version. From now
     /// on, the database is incomplete without its write-ahead log.
     pub(super) fn record_open(&self, identity: &Identity, schema: u32) -> io::Result<()> {
-        let had_wal_content = Some(is_non_empty(&self.wal_path())?);
-        *self.last_run.lock() =
-            LastRun { running: true, had_wal_content, schema_version: Some(schema), damage: None };
-        self.save_identity(identity)
+        self.remove(WAL_LINK_FILE)?;
+        *self.last_run.lock() = LastRun {
+            running: true,
+            had_wal_content: Some(is_non_empty(&self.wal_path())?),
+            schema_version: Some(schema),
+            has_log_link: true,
+            ..LastRun::default()
+        };
+        self.save_identity(identity)?;
+
+        // Link last, so that a link never exists while the identity records a clean shutdown.
+        match fs::hard_link(self.wal_path(), self.path.join(WAL_LINK_FILE)) {
+            Ok(()) => sync_directory(&self.path),
+            Err(error) => {
+                log::info!(
+                    %error,
+                    "cannot create a hard link to the write-ahead log; after a crash, open the \
+                     database only with sqlite3 -readonly"
+                );
+                Ok(())
+            }
+        }
     }
 
     /// Records in the identity file that the database is closed. Unless it was fully
@@ -369,9 +379,14 @@ impl DataDir {
         checkpointed: bool,
         damage: Option<String>,
     ) -> io::Result<()> {
+        let needs_log = damage.is_some() || !checkpointed;
+        if !needs_log {
+            self.remove(WAL_LINK_FILE)?;
+        }
+
         {
             let mut last_run = self.last_run.lock();
-            last_run.running = damage.is_some() || !checkpointed;
+            last_run.running = needs_log;
             last_run.damage = damage;
         }
         self.save_identity(identity)
@@ -394,15 +409,6 @@ impl DataDir {
 
     fn identity_path(&self) -> PathBuf {
         self.path.join(IDENTITY_FILE)
-    }
-}
-
-/// Whether the file exists and is not empty.
-fn is_non_empty(path: &Path) -> io::Result<bool> {
-    match fs::metadata(path) {
-        Ok(meta) => Ok(meta.len() > 0),
-        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(false),
-        Err(e) => Err(e),
     }
 }
 

@@ -166,23 +166,19 @@ fn log_deleted_by_an_older_release_is_not_damage() {
     let last_run = |had_wal_content| LastRun {
         running: true,
         had_wal_content,
-        schema_version: Some(FIRST_SCHEMA_WITH_WAL_FLAG),
-        damage: None,
+        schema_version: Some(problem::FIRST_SCHEMA_WITH_WAL_FLAG),
+        ..LastRun::default()
     };
     fs::remove_file(data_dir.wal_path()).unwrap();
 
-    let damage =
-        |had_wal_content| data_dir.known_damage(&member, &last_run(had_wal_content), true).unwrap();
-    assert_eq!(
-        [Some(true), Some(false), None].map(|had_wal_content| damage(had_wal_content).is_some()),
-        [true, true, false]
-    );
+    let is_lost = |last_run| {
+        let file = IdentityFile { identity: member.clone(), last_run };
+        problem::find(dir.path(), &file).unwrap().is_some()
+    };
+    assert_eq!([Some(true), Some(false), None].map(last_run).map(is_lost), [true, true, false]);
 
     let old = LastRun { schema_version: Some(6), ..last_run(None) };
-    assert!(
-        data_dir.known_damage(&member, &old, true).unwrap().is_some(),
-        "an older schema has no such exception"
-    );
+    assert!(is_lost(old), "an older schema has no such exception");
 }
 
 #[test]
@@ -205,7 +201,7 @@ fn incomplete_database_is_set_aside_for_a_new_instance() {
 
         let mut names: Vec<_> =
             fs::read_dir(dir.path()).unwrap().map(|e| e.unwrap().file_name()).collect();
-        names.retain(|name| name != "lock" && name != "identity");
+        names.retain(|name| name != "lock" && name != "identity" && name != WAL_LINK_FILE);
         assert_eq!(names, kept, "{lost} was lost");
 
         // The new instance died before it had a database. The next one knows of both.

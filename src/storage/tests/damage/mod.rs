@@ -2,6 +2,7 @@
 //! never serves what it lost.
 
 mod flips;
+mod logs;
 
 use a3_ports::{NodeStateStore, RecordStore, Refusal, TransferStore};
 use a3_types::Identity;

@@ -1,0 +1,120 @@
+//! Tells a write-ahead log that was merged into its database from one that was lost.
+//!
+//! If a tool such as `sqlite3` opens the database after a crash, it merges the log and deletes it,
+//! which looks just like `rm a3.db-wal`. The node therefore keeps a hard link to its log, whose
+//! pages can still be compared with the database. The link is never replayed, because that would
+//! corrupt a database that has changed since.
+//!
+//! The format is described at <https://sqlite.org/fileformat2.html#walformat>.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, Read as _};
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
+
+use xxhash_rust::xxh3::xxh3_128;
+
+use crate::database::connection::PAGE_BYTES;
+
+const LOG_HEADER_BYTES: usize = 32;
+const FRAME_HEADER_BYTES: usize = 24;
+/// Page 1 holds only the file header and the root of the schema. It is not compared, because it
+/// changes if someone adds a view or a table after the merge.
+const FIRST_DATA_PAGE: u32 = 2;
+
+/// Returns a log's header, or `None` if it cannot be read. The header contains a random salt, so it
+/// identifies a log even after the directory has been copied.
+pub(super) fn read_header(log: &Path) -> Option<[u8; LOG_HEADER_BYTES]> {
+    let mut header = [0; LOG_HEADER_BYTES];
+    File::open(log).ok()?.read_exact(&mut header).ok()?;
+    Some(header)
+}
+
+/// Whether the database file durably contains every commit in `log`. A log without commits proves
+/// nothing, because it may have been truncated.
+///
+/// # Errors
+/// Fails if a file cannot be read, or the database is too short.
+pub(super) fn is_merged(log: &Path, database: &Path) -> io::Result<bool> {
+    let pages = committed_pages(File::open(log)?)?;
+    let database = File::open(database)?;
+
+    let mut page = [0; PAGE_BYTES as usize];
+    for (number, hash) in pages.range(FIRST_DATA_PAGE..) {
+        database.read_exact_at(&mut page, u64::from(number - 1) * PAGE_BYTES)?;
+        if xxh3_128(&page) != *hash {
+            return Ok(false);
+        }
+    }
+
+    // Whoever merged the log may not have synced the result.
+    database.sync_all()?;
+    Ok(!pages.is_empty())
+}
+
+/// Returns the hash of each page's last committed version, by page number. As in SQLite's own
+/// recovery, the log ends at its first invalid frame.
+fn committed_pages(mut log: File) -> io::Result<BTreeMap<u32, u128>> {
+    let mut header = [0; LOG_HEADER_BYTES];
+    log.read_exact(&mut header)?;
+    let [magic, _version, _page_size, _sequence, salt @ ..] = header_fields::<6>(&header);
+    let mut checksum = Checksum { sums: [0, 0], is_big_endian: magic & 1 == 1 };
+    checksum.add(&header[..24]);
+
+    let mut committed = BTreeMap::new();
+    let mut uncommitted = Vec::new();
+    let mut database_pages = 0;
+    let mut frame = [0; FRAME_HEADER_BYTES + PAGE_BYTES as usize];
+    loop {
+        match log.read_exact(&mut frame) {
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => break,
+            result => result?,
+        }
+
+        let [number, pages_after_commit, salt_and_sums @ ..] = header_fields::<6>(&frame);
+        let page = &frame[FRAME_HEADER_BYTES..];
+        checksum.add(&frame[..8]);
+        checksum.add(page);
+        if salt_and_sums != [salt, checksum.sums].as_flattened() {
+            break;
+        }
+
+        uncommitted.push((number, xxh3_128(page)));
+        let is_commit = pages_after_commit > 0;
+        if is_commit {
+            database_pages = pages_after_commit;
+            committed.extend(uncommitted.drain(..));
+        }
+    }
+
+    // A vacuum may have shrunk the database.
+    committed.retain(|number, _| *number <= database_pages);
+    Ok(committed)
+}
+
+/// Decodes the first `N` fields of a log header or a frame header.
+fn header_fields<const N: usize>(header: &[u8]) -> [u32; N] {
+    let (fields, _) = header.as_chunks();
+    std::array::from_fn(|index| u32::from_be_bytes(fields[index]))
+}
+
+/// SQLite's running checksum, which covers the log from its header up to the current frame.
+struct Checksum {
+    sums: [u32; 2],
+    is_big_endian: bool,
+}
+
+impl Checksum {
+    fn add(&mut self, bytes: &[u8]) {
+        let decode = if self.is_big_endian { u32::from_be_bytes } else { u32::from_le_bytes };
+        let (words, _) = bytes.as_chunks();
+        let (pairs, _) = words.as_chunks();
+
+        let [first_sum, second_sum] = &mut self.sums;
+        for [first, second] in pairs {
+            *first_sum = first_sum.wrapping_add(decode(*first)).wrapping_add(*second_sum);
+            *second_sum = second_sum.wrapping_add(decode(*second)).wrapping_add(*first_sum);
+        }
+    }
+}

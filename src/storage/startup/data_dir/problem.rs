@@ -1,0 +1,88 @@
+//! Finds the problems that are evident from a directory's files, without opening the database.
+
+use std::io;
+use std::path::Path;
+
+use a3_ports::log;
+use serde::{Deserialize, Serialize};
+
+use super::{DATABASE_FILE, IdentityFile, LastRun, WAL_FILE, WAL_LINK_FILE, log_link};
+use crate::database::files::is_non_empty;
+
+/// Releases with at least this schema version always write [`LastRun::had_wal_content`].
+pub(super) const FIRST_SCHEMA_WITH_WAL_FLAG: u32 = 7;
+
+/// Why an instance cannot continue with its database.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum DatabaseProblem {
+    #[error("the database file is missing")]
+    Missing,
+    #[error("its write-ahead log is missing after an unclean shutdown")]
+    LogLost,
+    /// Older files were copied over the directory of a crashed node, as `git checkout` does.
+    #[error("its write-ahead log belongs to a different run than the other files")]
+    LogOfOtherRun,
+    #[error("{0}")]
+    FoundWhileServing(String),
+    #[error("{0}")]
+    FoundAtStartup(String),
+}
+
+/// Compares the files in `dir` with what its identity file says about the last run.
+pub(super) fn find(dir: &Path, file: &IdentityFile) -> io::Result<Option<DatabaseProblem>> {
+    if file.identity.generation == 0 {
+        return Ok(None);
+    }
+    if !is_non_empty(&dir.join(DATABASE_FILE))? {
+        return Ok(Some(DatabaseProblem::Missing));
+    }
+    if let Some(damage) = &file.last_run.damage {
+        return Ok(Some(DatabaseProblem::FoundWhileServing(damage.clone())));
+    }
+
+    if file.last_run.running {
+        Ok(is_log_lost(dir, &file.last_run)?.then_some(DatabaseProblem::LogLost))
+    } else {
+        Ok(has_log_of_crashed_run(dir).then_some(DatabaseProblem::LogOfOtherRun))
+    }
+}
+
+/// Whether the log of a crashed run is gone, and may have held commits that the database lacks.
+fn is_log_lost(dir: &Path, last_run: &LastRun) -> io::Result<bool> {
+    let log = dir.join(WAL_FILE);
+    if last_run.has_log_link
+        && let Some(linked_header) = log_link::read_header(&dir.join(WAL_LINK_FILE))
+    {
+        // Compare the headers, because another program may have started a new log.
+        let is_in_place = log_link::read_header(&log) == Some(linked_header);
+        return Ok(!is_in_place && !is_linked_log_merged(dir));
+    }
+
+    Ok(match last_run.had_wal_content {
+        Some(true) => !is_non_empty(&log)?,
+        // An older release removed the `logged` field when it tried to open this database and
+        // rejected the schema. SQLite checkpointed the log before deleting it, so no data was lost.
+        None if last_run.schema_version >= Some(FIRST_SCHEMA_WITH_WAL_FLAG) => false,
+        Some(false) | None => !log.try_exists()?,
+    })
+}
+
+/// Whether a node crashed while it was using the log. A clean shutdown removes the link, so such a
+/// log cannot belong to files that were closed cleanly. SQLite would apply it nonetheless.
+fn has_log_of_crashed_run(dir: &Path) -> bool {
+    let header = log_link::read_header(&dir.join(WAL_FILE));
+    header.is_some()
+        && header == log_link::read_header(&dir.join(WAL_LINK_FILE))
+        && !is_linked_log_merged(dir)
+}
+
+fn is_linked_log_merged(dir: &Path) -> bool {
+    let result = log_link::is_merged(&dir.join(WAL_LINK_FILE), &dir.join(DATABASE_FILE));
+    let is_merged = result.unwrap_or(false);
+    if is_merged {
+        log::info!("the database already contains every commit of the last write-ahead log");
+    }
+    is_merged
+}

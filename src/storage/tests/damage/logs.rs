@@ -1,0 +1,102 @@
+//! What people and their tools do to the write-ahead log of a crashed node.
+
+use std::fs;
+
+use rusqlite::Connection;
+
+use super::*;
+
+/// Leaves a crashed member in `dir`, whose key `last` exists only in the log. Its identity file
+/// from before that run is kept as `identity.old`.
+pub(super) fn crash_before_checkpoint(dir: &Path) -> Identity {
+    let live = tempfile::tempdir().unwrap();
+    let original = member(live.path());
+    let copy = |from: &str, to: &str| fs::copy(live.path().join(from), dir.join(to)).unwrap();
+    copy("a3.db", "a3.db");
+    copy("identity", "identity.old");
+
+    // An open snapshot keeps the log from restarting.
+    let reader = Connection::open(live.path().join("a3.db")).unwrap();
+    reader.execute_batch("BEGIN; SELECT count(*) FROM records").unwrap();
+    let store = open(live.path());
+    call(&*store, write("last", 1, "v"));
+
+    copy("identity", "identity");
+    copy("a3.db-wal.link", "a3.db-wal");
+    fs::hard_link(dir.join("a3.db-wal"), dir.join("a3.db-wal.link")).unwrap();
+    original
+}
+
+/// Runs SQL as the `sqlite3` shell would. Dropping the connection merges and deletes the log.
+fn shell(dir: &Path, sql: &str) -> Connection {
+    let conn = Connection::open(dir.join("a3.db")).unwrap();
+    conn.execute_batch(sql).unwrap();
+    conn
+}
+
+pub(super) fn assert_intact(dir: &Path, original: &Identity) {
+    let store = open(dir);
+    assert_eq!(store.identity().instance, original.instance);
+    assert_eq!(value_of(call(&*store, read("last"))), Some("v".into()));
+}
+
+#[test]
+fn log_that_a_shell_merged_is_not_lost() {
+    for sql in ["SELECT count(*) FROM records", "DELETE FROM records WHERE key < x'6c'; VACUUM"] {
+        let dir = tempfile::tempdir().unwrap();
+        let original = crash_before_checkpoint(dir.path());
+
+        shell(dir.path(), sql);
+
+        assert!(!dir.path().join("a3.db-wal").exists());
+        assert_intact(dir.path(), &original);
+    }
+}
+
+#[test]
+fn deleted_log_is_lost_even_if_a_shell_has_started_another() {
+    for sql in ["", "SELECT count(*) FROM records", "PRAGMA user_version = 10"] {
+        let dir = tempfile::tempdir().unwrap();
+        let original = crash_before_checkpoint(dir.path());
+
+        fs::remove_file(dir.path().join("a3.db-wal")).unwrap();
+        let _open_shell = shell(dir.path(), sql);
+
+        assert_ne!(open(dir.path()).identity().instance, original.instance, "{sql}");
+    }
+}
+
+#[test]
+fn log_without_commits_does_not_count_as_merged() {
+    for length in [0, 32, 100] {
+        let dir = tempfile::tempdir().unwrap();
+        let original = crash_before_checkpoint(dir.path());
+
+        let log = fs::File::options().write(true).open(dir.path().join("a3.db-wal")).unwrap();
+        log.set_len(length).unwrap();
+        shell(dir.path(), "SELECT count(*) FROM records");
+
+        assert_ne!(open(dir.path()).identity().instance, original.instance, "{length}");
+    }
+}
+
+#[test]
+fn new_log_is_not_empty_after_a_merge() {
+    let dir = tempfile::tempdir().unwrap();
+    crash_before_checkpoint(dir.path());
+    shell(dir.path(), "SELECT count(*) FROM records");
+
+    let _store = open(dir.path());
+
+    assert!(fs::metadata(dir.path().join("a3.db-wal")).unwrap().len() > 0);
+}
+
+#[test]
+fn log_is_not_applied_to_older_files() {
+    let dir = tempfile::tempdir().unwrap();
+    let original = crash_before_checkpoint(dir.path());
+
+    fs::rename(dir.path().join("identity.old"), dir.path().join("identity")).unwrap();
+
+    assert_replaced(dir.path(), &original, "git checkout");
+}
