@@ -40,6 +40,7 @@ use crate::database::batch_error::indicates_damage;
 use crate::database::connection::{self, Role};
 use crate::database::files::is_quota_exhausted;
 use crate::database::migrations::SCHEMA_VERSION;
+use crate::database::schema;
 use crate::disk_space;
 use crate::pool::ReadPool;
 use crate::startup::data_dir::remove_temp_copy;
@@ -257,12 +258,12 @@ impl BackupJob {
         }
     }
 
-    /// Backs up through a temporary copy if there is space for one, and in place otherwise.
+    /// Backs up through a temporary copy if possible, and in place otherwise.
     fn prepare(&self) -> Result<VerifiedBackup, BackupError> {
         remove_temp_copy(&self.source.copy_path);
         let result = match self.prepare_copy() {
-            Err(BackupError::DiskFull(reason)) => {
-                log::info!("{reason}; backing up directly from the database file");
+            Err(error) if self.may_succeed_in_place(&error) => {
+                log::info!(%error, "cannot make a copy; backing up directly from the database file");
                 remove_temp_copy(&self.source.copy_path);
                 self.prepare_in_place()
             }
@@ -272,6 +273,16 @@ impl BackupJob {
         // Unlink the copy even on success. It remains readable through the open file handle.
         remove_temp_copy(&self.source.copy_path);
         result
+    }
+
+    /// A copy needs disk space. It also fails if a user has added a table that is named `backup`,
+    /// or whose definition needs a function that our build of SQLite lacks.
+    fn may_succeed_in_place(&self, copy_error: &BackupError) -> bool {
+        if matches!(copy_error, BackupError::DiskFull(_)) {
+            return true;
+        }
+        !self.cancellation.is_cancelled()
+            && matches!(self.source.read_pool.read_detached(schema::has_additions), Ok(Ok(true)))
     }
 
     fn report_success(&self, bytes: u64) {

@@ -5,7 +5,7 @@
 //!
 //! A backup is the whole database, as written by `VACUUM INTO`, plus a `backup` table whose only
 //! row contains the [`BackupMetadata`] as JSON and a checksum. A live database never has this
-//! table, because startup rejects any unexpected schema. If the disk has no space for a copy, the
+//! table, because startup rejects it. If no copy can be made, for example on a full disk, the
 //! metadata is appended as an extra page instead ([`prepare_in_place`]).
 //!
 //! Invariants:
@@ -33,10 +33,8 @@ use rusqlite::{Connection, OptionalExtension, params};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::database::connection::PAGE_BYTES;
+use crate::database::schema::{CREATE_BACKUP_TABLE, has_backup_table};
 use verify::InvalidBackup;
-
-const CREATE_BACKUP_TABLE: &str =
-    "CREATE TABLE backup (about TEXT NOT NULL, checksum INTEGER NOT NULL) STRICT";
 
 /// Marks the start of the metadata page at the end of an in-place backup. The checksum and the JSON
 /// metadata follow it.
@@ -80,11 +78,8 @@ fn read_metadata_page(path: &Path, offset: u64) -> Option<(String, u64)> {
 /// at the end of the file.
 fn read_metadata(conn: &Connection, path: &Path) -> Result<BackupMetadata, InvalidBackup> {
     let damaged = |reason: &str| InvalidBackup::Damaged(reason.to_owned());
-    let table: Option<String> = conn
-        .query_row("SELECT sql FROM sqlite_schema WHERE name = 'backup'", [], |row| row.get(0))
-        .optional()?;
 
-    let (text, checksum) = if table.as_deref() == Some(CREATE_BACKUP_TABLE) {
+    let (text, checksum) = if has_backup_table(conn)? {
         let row = conn.query_row("SELECT about, checksum FROM backup", [], |row| {
             Ok((row.get::<_, String>(0)?, row.get::<_, i64>(1)? as u64))
         });

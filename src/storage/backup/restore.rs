@@ -57,6 +57,7 @@ use crate::OpenError;
 use crate::database::batch_error::indicates_damage_or_bad_schema;
 use crate::database::files::sync_directory;
 use crate::database::migrations::{self, MigrationError, SCHEMA_VERSION};
+use crate::database::schema;
 use crate::engine::expiry;
 use crate::startup::data_dir::{DATABASE_FILE, DataDir, LOCK_FILE, RESTORE_MARKER_FILE};
 use crate::startup::page_check;
@@ -320,6 +321,7 @@ impl Restore<'_> {
         let conn =
             Connection::open_with_flags(database, flags).map_err(|e| self.classify_error(e))?;
         conn.pragma_update(None, "trusted_schema", false).map_err(|e| self.classify_error(e))?;
+        conn.pragma_update(None, "foreign_keys", false).map_err(|e| self.classify_error(e))?;
         Ok(conn)
     }
 
@@ -355,7 +357,9 @@ impl Restore<'_> {
         let length = super::database_bytes(conn).map_err(|e| self.classify_error(e))?;
         let file = OpenOptions::new().write(true).open(self.database_path);
         file.and_then(|file| file.set_len(length)).map_err(io_error(self.database_path))?;
-        conn.execute_batch("DROP TABLE IF EXISTS backup").map_err(|e| self.classify_error(e))?;
+        if schema::has_backup_table(conn).map_err(|e| self.classify_error(e))? {
+            conn.execute_batch("DROP TABLE backup").map_err(|e| self.classify_error(e))?;
+        }
 
         migrations::migrate(conn).map_err(|error| match error {
             MigrationError::NewerSchema { found } => {

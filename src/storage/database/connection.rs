@@ -6,6 +6,7 @@ use std::time::Duration;
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, OpenFlags};
 
+use super::files::is_non_empty;
 use super::migrations::{self, MigrationError};
 
 /// Which failures an acknowledged write survives.
@@ -57,6 +58,14 @@ pub(crate) fn open(path: &Path, role: Role) -> Result<Connection, MigrationError
     };
     let mut conn = Connection::open_with_flags(path, access | OpenFlags::SQLITE_OPEN_NO_MUTEX)?;
 
+    // If the database fails its startup checks, the log that a crash left behind must survive,
+    // because someone may yet put the right database back.
+    if matches!(role, Role::Writer(_))
+        && is_non_empty(&path.with_extension("db-wal")).unwrap_or(true)
+    {
+        keep_log_on_close(&conn);
+    }
+
     conn.busy_timeout(if role == Role::Checkpointer {
         CHECKPOINT_BUSY_TIMEOUT
     } else {
@@ -67,6 +76,8 @@ pub(crate) fn open(path: &Path, role: Role) -> Result<Connection, MigrationError
     // SQLite interprets a negative size as KiB instead of pages.
     conn.pragma_update(None, "cache_size", -cache_kib)?;
     conn.pragma_update(None, "trusted_schema", false)?;
+    // A user's table that references one of ours must not block our writes.
+    conn.pragma_update(None, "foreign_keys", false)?;
     // Without the query planner stability guarantee, the planner looks at bound values, and so
     // recompiles a statement with `LIMIT ?` whenever the limit changes.
     conn.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, true)?;

@@ -7,8 +7,10 @@
 
 use rusqlite::{Connection, TransactionBehavior};
 
+use super::schema;
+
 /// Migration `n` is at index `n - 1`.
-const MIGRATIONS: &[&str] = &[
+pub(crate) const MIGRATIONS: &[&str] = &[
     include_str!("../schema/0001.sql"),
     include_str!("../schema/0002.sql"),
     include_str!("../schema/0003.sql"),
@@ -34,48 +36,24 @@ pub(crate) enum MigrationError {
 }
 
 /// Migrates the file to [`SCHEMA_VERSION`] in one transaction. After a crash it has the old
-/// schema or the new one.
+/// schema or the new one. Also removes any additions by a user that conflict with the schema.
 pub(crate) fn migrate(conn: &mut Connection) -> Result<(), MigrationError> {
     let found: u32 = conn.pragma_query_value(None, "user_version", |row| row.get(0))?;
     if found > SCHEMA_VERSION {
         return Err(MigrationError::NewerSchema { found });
     }
     if found == SCHEMA_VERSION {
-        return Ok(());
+        return Ok(schema::remove_conflicts(conn, found)?);
     }
 
     let transaction = conn.transaction_with_behavior(TransactionBehavior::Immediate)?;
+    schema::remove_conflicts(&transaction, found)?;
     for migration in MIGRATIONS.iter().skip(found as usize) {
         transaction.execute_batch(migration)?;
     }
     transaction.pragma_update(None, "user_version", SCHEMA_VERSION)?;
     transaction.commit()?;
     Ok(())
-}
-
-/// Whether the SQL text of the file's schema is exactly what the migrations create. Line endings
-/// are ignored, because they depend on the checkout from which the binary was built.
-pub(crate) fn has_expected_schema(conn: &Connection) -> rusqlite::Result<bool> {
-    let reference = Connection::open_in_memory()?;
-    for migration in MIGRATIONS {
-        reference.execute_batch(migration)?;
-    }
-
-    let version: u32 = conn.pragma_query_value(None, "user_version", |row| row.get(0))?;
-    Ok(version == SCHEMA_VERSION && read_schema(conn)? == read_schema(&reference)?)
-}
-
-/// The type, name, table name and SQL text of each entry in `sqlite_schema`.
-type Schema = Vec<(String, String, String, Option<String>)>;
-
-fn read_schema(conn: &Connection) -> rusqlite::Result<Schema> {
-    let mut select = conn.prepare(
-        "SELECT type, name, tbl_name, replace(sql, char(13), '') FROM sqlite_schema \
-         ORDER BY type, name",
-    )?;
-    let rows =
-        select.query_map([], |row| Ok((row.get(0)?, row.get(1)?, row.get(2)?, row.get(3)?)))?;
-    rows.collect()
 }
 
 #[cfg(test)]
@@ -124,7 +102,7 @@ mod tests {
         let conn = Connection::open_in_memory().unwrap();
         conn.execute_batch(&MIGRATIONS.concat().replace('\n', "\r\n")).unwrap();
         conn.pragma_update(None, "user_version", SCHEMA_VERSION).unwrap();
-        assert!(has_expected_schema(&conn).unwrap());
+        assert!(schema::is_intact(&conn).unwrap());
     }
 
     #[test]

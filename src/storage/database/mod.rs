@@ -5,4 +5,5 @@ pub(crate) mod connection;
 pub(crate) mod files;
 pub(crate) mod migrations;
 pub(crate) mod open_error;
+pub(crate) mod schema;
 pub(crate) mod wal;

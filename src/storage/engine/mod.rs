@@ -36,6 +36,8 @@ use rusqlite::{CachedStatement, Connection, params};
 use super::database::batch_error::{BatchError, indicates_damage};
 use super::database::connection::{self, Role, SyncMode};
 use super::database::files::is_quota_exhausted;
+use super::database::migrations::SCHEMA_VERSION;
+use super::database::schema;
 use super::index::cache::RecordCache;
 use super::index::counters::{CounterChanges, Counters, HintCounters};
 use super::index::hashtree::HashTreeChange;
@@ -56,6 +58,8 @@ pub struct Engine {
     pub(crate) cache: Arc<RecordCache>,
     change_log: Arc<ChangeLog>,
     pub(crate) commit_observer: Arc<OnceLock<Arc<dyn CommitObserver>>>,
+    /// The last schema cookie at which no addition by a user conflicted with our schema.
+    checked_schema_cookie: Cell<i64>,
     node: NodeNum,
     durability: SyncMode,
     hint_bytes_max: u64,
@@ -95,6 +99,7 @@ impl Engine {
             ),
             result_log: Arc::new(ResultLog::load(&conn).map_err(sqlite_error)?),
             logged_results_max: 0,
+            checked_schema_cookie: Cell::new(schema::cookie(&conn).map_err(sqlite_error)?),
             conn,
             counters,
             floors,
@@ -210,6 +215,21 @@ impl Engine {
         Ok(outcomes)
     }
 
+    /// Drops any indexes and triggers that another program has added since the last batch.
+    fn remove_schema_conflicts(&self) -> rusqlite::Result<()> {
+        let cookie = schema::cookie(&self.conn)?;
+        if cookie == self.checked_schema_cookie.get() {
+            return Ok(());
+        }
+
+        schema::remove_conflicts(&self.conn, SCHEMA_VERSION)?;
+        // If anything was dropped, the next batch checks again, since this one may be rolled back.
+        if schema::cookie(&self.conn)? == cookie {
+            self.checked_schema_cookie.set(cookie);
+        }
+        Ok(())
+    }
+
     fn report_damage(&self, mutation: &Mutation, error: &rusqlite::Error) {
         self.metrics.record_page_error(error);
         match mutation {
@@ -294,6 +314,7 @@ impl<'e> Batch<'e> {
     fn begin(engine: &'e Engine, now: BatchTime) -> Result<Self, rusqlite::Error> {
         let conn = &engine.conn;
         conn.prepare_cached("BEGIN IMMEDIATE")?.execute([])?;
+        engine.remove_schema_conflicts()?;
         Ok(Self {
             engine,
             now,

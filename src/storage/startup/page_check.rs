@@ -20,7 +20,7 @@ use rustix::io::Errno;
 
 use crate::database::batch_error::{indicates_damage, indicates_damage_or_bad_schema};
 use crate::database::connection::{MMAP_BYTES, PAGE_BYTES};
-use crate::database::migrations;
+use crate::database::schema;
 use crate::status::StoreStatus;
 use crate::tables::floors::FloorTable;
 use crate::tables::{singletons, tokens};
@@ -110,7 +110,7 @@ pub(crate) fn check_contents(
 }
 
 fn find_damage(conn: &Connection, check_pages: bool) -> rusqlite::Result<Option<String>> {
-    if !migrations::has_expected_schema(conn)? {
+    if !schema::is_intact(conn)? {
         return Ok(Some("its schema differs from the one that this release creates".into()));
     }
 
@@ -140,8 +140,41 @@ fn find_damage(conn: &Connection, check_pages: bool) -> rusqlite::Result<Option<
 /// Fails if the pages cannot be read.
 pub(crate) fn check_integrity(conn: &Connection) -> rusqlite::Result<Option<String>> {
     // `quick_check` would miss out-of-order rows in a `WITHOUT ROWID` table.
-    let found: String = conn.query_row("PRAGMA integrity_check(1)", [], |row| row.get(0))?;
+    match run_check(conn, "integrity_check(1)") {
+        Err(error) if is_unsupported_sql(&error) => check_own_tables(conn),
+        result => result,
+    }
+}
+
+/// Checks our tables one by one. This is for a database in which a user's table or index needs a
+/// function that our build of SQLite lacks, such as `json_extract`.
+fn check_own_tables(conn: &Connection) -> rusqlite::Result<Option<String>> {
+    for table in schema::own_tables(conn)? {
+        let damage = match run_check(conn, &format!("integrity_check({table})")) {
+            // The quick check does not evaluate the expressions of indexes.
+            Err(error) if is_unsupported_sql(&error) => {
+                run_check(conn, &format!("quick_check({table})"))?
+            }
+            result => result?,
+        };
+        if damage.is_some() {
+            return Ok(damage);
+        }
+    }
+
+    // This also checks the list of free pages.
+    run_check(conn, "integrity_check(sqlite_schema)")
+}
+
+fn run_check(conn: &Connection, pragma: &str) -> rusqlite::Result<Option<String>> {
+    let found: String = conn.query_row(&format!("PRAGMA {pragma}"), [], |row| row.get(0))?;
     Ok((found != "ok").then(|| found.replace('\n', " ")))
+}
+
+/// Whether SQLite returned `SQLITE_ERROR`, as it does for an unknown function or collation.
+fn is_unsupported_sql(error: &rusqlite::Error) -> bool {
+    matches!(error, rusqlite::Error::SqlInputError { .. })
+        || error.sqlite_error_code() == Some(ErrorCode::Unknown)
 }
 
 /// Checks the pages of a database that was too large to check at startup. Runs on a background
