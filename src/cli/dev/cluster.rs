@@ -5,6 +5,7 @@
 //! Each node has its own process group, so Ctrl-C in the terminal reaches only this process, which
 //! then shuts the nodes down cleanly.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::process::ExitStatus;
 use std::time::Duration;
@@ -13,17 +14,22 @@ use a3_timeline::recording::Collector;
 use a3_types::NodeNum;
 use a3_types::limits::{MEMBERS_MAX, WEIGHT_MAX, ZONE_BYTES_MAX};
 use bytes::Bytes;
-use tokio::time::{Instant, timeout_at};
+use futures_util::future::join_all;
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::super::{CliError, output};
-use super::plan::{DevClusterPlan, DevNodePlan, SavedDevNode, quoted_path, saved_nodes};
+use super::plan::{
+    DevClusterPlan, DevNodePlan, SavedDevNode, local_host, quoted_path, saved_nodes,
+};
 use super::process::{
     DevProcess, describe_exit, error_with_log, is_on_path, with_thread_limit_advice,
 };
+use crate::cli::client::{Client, fetch};
 use crate::cli::dev_control::socket::is_discoverable;
 use crate::cli::dev_control::state::{
     DevNodeRow, LEFT, PAUSED, RUNNING, STOPPED, STOPPING, no_such_node,
 };
+use crate::rest::cluster::ClusterBody;
 use crate::system::StopSignals;
 
 /// How long to wait, in total, for all nodes to become ready.
@@ -32,6 +38,8 @@ pub(super) const READY_TIMEOUT: Duration = Duration::from_secs(60);
 pub(super) const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often the state of the nodes is checked.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// How long the process on an occupied port may take to say which cluster it belongs to.
+const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(1);
 /// How many node numbers `add` tries. A number is skipped if its ports are in use.
 const ADD_ATTEMPTS_MAX: u16 = 16;
 
@@ -67,11 +75,14 @@ impl DevCluster {
         let mut all =
             numbers.map(|number| plan.plan_node(number)).collect::<Result<Vec<_>, _>>()?;
 
+        // An existing cluster claims its ports only at launch, after `check_original_stopped`.
+        let is_existing = all.iter().any(|node| node.member_identity().is_some());
+
         // Choose all ports before any node starts, because the nodes use each other as seeds.
         let mut members = Vec::new();
         for index in 0..all.len() {
             let mut node = all[index].clone();
-            if node.number <= plan.initial_node_count {
+            if node.number <= plan.initial_node_count && !is_existing {
                 plan.claim_ports(&mut node, &all)?;
             } else {
                 plan.choose_mesh_port(&mut node, &all);
@@ -93,6 +104,39 @@ impl DevCluster {
         }
 
         Ok(Self { binary, collector: Collector::default(), plan, members })
+    }
+
+    /// Checks that the directory is not a copy of a running cluster, for which other ports would be
+    /// bad advice. The nodes check this too, but each of them notices only its own original.
+    ///
+    /// # Errors
+    /// Fails if one of the nodes that are about to start is already running.
+    pub(super) async fn check_original_stopped(&self) -> Result<(), CliError> {
+        let nodes = || self.members.iter().filter(|m| !m.saved.stopped).map(|m| &m.node);
+        let Some(cluster) = nodes().find_map(|node| node.member_identity()?.cluster) else {
+            return Ok(());
+        };
+
+        let ports: BTreeSet<u16> = nodes().flat_map(DevNodePlan::occupied_rest_ports).collect();
+        let requests = ports.into_iter().map(local_host).map(|host| async move {
+            let client = Client::new();
+            let request = fetch::<ClusterBody>(&client, &host, "/cluster");
+            let reply = timeout(IDENTIFY_TIMEOUT, request).await.ok()?.ok()?;
+            Some((host, reply))
+        });
+
+        for (host, reply) in join_all(requests).await.into_iter().flatten() {
+            let name = reply.node.to_string();
+            if reply.cluster_id == cluster.to_string() && nodes().any(|node| node.name == name) {
+                return Err(CliError::Failed(format!(
+                    "{name} of the cluster in {} is already running at {host}. A copy of a cluster \
+                     cannot run beside its original, even on other ports. Stop the running nodes, \
+                     or fill a new cluster with a3 export and a3 import",
+                    self.plan.dir.display()
+                )));
+            }
+        }
+        Ok(())
     }
 
     /// Starts every node except those that an earlier run marked as stopped. If one node fails to

@@ -2,10 +2,12 @@
 
 use std::ffi::OsString;
 use std::io;
-use std::net::{Ipv4Addr, TcpListener};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use a3_storage::read_identity;
+use a3_types::Identity;
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpSocket;
 
@@ -38,7 +40,7 @@ pub(super) struct DevNodePlan {
 
 impl DevNodePlan {
     pub(super) fn http_host(&self) -> Host {
-        Host::from_address(format!("{LOOPBACK}:{}", self.http_port))
+        local_host(self.http_port)
     }
 
     pub(super) fn mesh_address(&self) -> String {
@@ -48,6 +50,23 @@ impl DevNodePlan {
     /// Whether a process is listening on the node's REST port.
     pub(super) fn is_listening(&self) -> bool {
         probe_port(self.http_port).is_err()
+    }
+
+    /// Returns the identity in the node's data directory, if the node has peers.
+    pub(super) fn member_identity(&self) -> Option<Identity> {
+        read_identity(&self.data_dir).ok()?.filter(Identity::has_peers)
+    }
+
+    /// Returns the REST ports at which the node's cluster may already be running: the node's own
+    /// port, and those that go with the mesh ports of its peers in the previous run.
+    pub(super) fn occupied_rest_ports(&self) -> Vec<u16> {
+        let is_occupied = |port: &u16| probe_port(*port).is_err();
+        let peers =
+            self.member_identity().into_iter().flat_map(|identity| identity.known_addresses);
+        let mesh_ports = peers.filter_map(|peer| Some(peer.parse::<SocketAddr>().ok()?.port()));
+        let rest_ports =
+            mesh_ports.filter(is_occupied).filter_map(|port| port.checked_sub(MESH_PORT_OFFSET));
+        rest_ports.chain([self.http_port]).filter(is_occupied).collect()
     }
 
     fn check_port(&self, port: u16, flag: &str) -> Result<(), CliError> {
@@ -62,6 +81,10 @@ impl DevNodePlan {
             self.name
         )))
     }
+}
+
+pub(super) fn local_host(port: u16) -> Host {
+    Host::from_address(format!("{LOOPBACK}:{port}"))
 }
 
 /// Briefly binds a port to check that it is free, and returns it. Port 0 picks any free port.

@@ -29,9 +29,9 @@ pub enum BootstrapConflict {
         there: String,
         mine: InstanceId,
     },
-    /// The instance that this restored node should replace is still alive.
+    /// The instance from which this data directory was copied or restored is still alive.
     #[error(
-        "{node} was restored from a backup as a new instance, but the old instance is still \
+        "this data directory is a copy or a restored backup of {node}, but the original is still \
          alive: {why}; start only one of them"
     )]
     Lives { node: NodeNum, why: String },

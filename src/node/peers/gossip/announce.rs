@@ -22,14 +22,14 @@ impl Gossip {
         ANNOUNCE_INTERVAL.mul_f64(scale.sqrt())
     }
 
-    /// Returns the members' addresses according to both the topology and gossip.
     pub(super) fn addresses_of(&self, members: &[Member]) -> BTreeSet<String> {
-        let mut addresses = BTreeSet::new();
-        for member in members {
-            addresses.insert(member.mesh_address.clone());
-            addresses.extend(self.gossiped_address(member).map(|address| address.to_string()));
-        }
-        addresses
+        members.iter().map(|member| self.latest_address(member)).collect()
+    }
+
+    /// Once gossip has seen a member elsewhere, its address in the topology must not be contacted.
+    /// This cluster may be a copy, and would mix with an original that starts at that address.
+    fn latest_address(&self, member: &Member) -> String {
+        self.gossiped_address(member).as_deref().unwrap_or(&member.mesh_address).to_owned()
     }
 
     /// Picks just one of a seed's addresses, because a DNS name may resolve to every node.

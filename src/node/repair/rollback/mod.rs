@@ -12,32 +12,39 @@
 //! identity file. The next startup waits until that mark has been checked against some member, so
 //! that an isolated node does not end up in a restart loop.
 
+mod original;
 mod reports;
 
 use std::collections::BTreeSet;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use a3_ports::{
-    Header, IdentityUpdate, NodeInfo, NodeState, PeerError, PeerReply, PeerRequest, StoreError, log,
+    Header, IdentityUpdate, NodeInfo, NodeState, PeerError, PeerReply, PeerRequest, log,
 };
 use a3_protocol::repair::rollback::{
     DiskMarkTracker, ReceivedMarks, RollbackEvidence, can_restore_from_peers, choose_renewal,
 };
+use a3_protocol::topology::bootstrap::BootstrapConflict;
 use a3_protocol::topology::ring::Ring;
 use a3_types::{Identity, InstanceId, Member, NodeNum, Renewal, Topology};
-use futures_util::future::join_all;
+use futures_util::future::{join_all, try_join};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::parts::NodeParts;
 use crate::shared::event_log::EventKind;
+use crate::topology::bootstrap::BootstrapError;
 
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long to wait before contacting the members again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// How long the search for an original runs before the disk check starts. This is enough for most
+/// copies to exit before they send a disk report, without waiting twice for an unreachable member.
+const SEARCH_HEAD_START: Duration = Duration::from_millis(100);
 
 /// Detects a disk rollback by comparing this node's disk mark, a counter that only increases, with
 /// the highest value that other members have seen.
@@ -167,14 +174,37 @@ impl RollbackDetector {
         self.identity.awaits_member && !self.disk_marks.lock().is_checked_against_any_peer()
     }
 
-    /// Checks the disk at startup against the marks that the members remember, waiting up to a
-    /// second for their replies. Never returns if the disk has been rolled back.
+    /// Checks that the data directory is neither outdated nor a copy of a running node's, waiting
+    /// about a second for the members' replies. Never returns if the disk has been rolled back.
     ///
     /// # Errors
-    /// Fails if the stored topology cannot be read.
-    pub(crate) async fn check_disk_at_startup(&self) -> Result<(), StoreError> {
-        let mut topology = self.parts.store.topology().await?.map(Arc::new);
+    /// Fails if the stored topology cannot be read, or this node is already running elsewhere.
+    pub(crate) async fn check_disk_at_startup(&self) -> Result<(), BootstrapError> {
+        let topology = self.parts.store.topology().await?.map(Arc::new);
+        let disk_check = self.check_disk_marks(topology.clone());
+        if !self.may_be_copy(topology.as_deref()) {
+            return Ok(disk_check.await?);
+        }
+
+        let mut search = pin!(self.check_original_stopped(topology.as_deref()));
+        if let Ok(result) = timeout(SEARCH_HEAD_START, &mut search).await {
+            result?;
+            disk_check.await?;
+        } else {
+            try_join(search, disk_check).await?;
+        }
+        Ok(())
+    }
+
+    /// Compares the disk with the marks that the members remember.
+    async fn check_disk_marks(
+        &self,
+        mut topology: Option<Arc<Topology>>,
+    ) -> Result<(), BootstrapConflict> {
         let mut has_logged = false;
+        if let Some(stored) = &topology {
+            self.check_database_owner(stored);
+        }
 
         loop {
             // Skip the check on the first startup, when no member can have seen our disk mark yet.
@@ -195,12 +225,14 @@ impl RollbackDetector {
                 return Ok(());
             }
 
+            // The higher mark may have come from an original that is still running.
+            self.check_original_stopped(topology.as_deref()).await?;
+
             match (rollback, &topology) {
                 (Some(rollback), Some(topology))
                     if self.try_save_renewal(rollback, topology).await =>
                 {
-                    self.restart_needed.send_replace(true);
-                    std::future::pending::<()>().await;
+                    self.restart().await;
                 }
                 (None, _) if !has_logged => {
                     log::error!("{}", self.wait_reason().unwrap_or_default());
@@ -209,6 +241,18 @@ impl RollbackDetector {
                 _ => {}
             }
             sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    /// Detects that someone has put a predecessor's database back after this instance was rebuilt.
+    /// Disk marks cannot reveal that, because each instance counts its own.
+    fn check_database_owner(&self, stored: &Topology) {
+        let node = self.identity.node;
+        let is_predecessor = |owner: &Member| self.identity.succeeds.contains(&owner.instance);
+
+        if !self.identity.rebuilding && stored.member(node).is_some_and(is_predecessor) {
+            let held = self.parts.store.disk_mark();
+            self.record_rollback(RollbackEvidence { member: node, remembered: held, held });
         }
     }
 
@@ -319,19 +363,29 @@ impl RollbackDetector {
         topology.members.iter().filter(|member| member.node != self.identity.node)
     }
 
+    /// Returns every address at which a member may be found.
+    fn peer_addresses(&self, topology: Option<&Topology>) -> BTreeSet<String> {
+        let mut addresses = BTreeSet::from_iter(self.parts.seed_addresses());
+        addresses.extend(self.identity.known_addresses.iter().cloned());
+        if let Some(topology) = topology {
+            addresses.extend(self.peers_in(topology).map(|member| member.mesh_address.clone()));
+        }
+        addresses
+    }
+
     /// Sends the request to all known addresses concurrently, and returns the successful replies.
     async fn broadcast(&self, topology: Option<&Topology>, request: PeerRequest) -> Vec<PeerReply> {
-        let seeds = self.parts.seed_addresses();
-        let mut addresses: BTreeSet<&String> =
-            self.identity.known_addresses.iter().chain(&seeds).collect();
-        if let Some(topology) = topology {
-            addresses.extend(self.peers_in(topology).map(|member| &member.mesh_address));
-        }
-
-        let requests = addresses
+        let requests = self
+            .peer_addresses(topology)
             .into_iter()
-            .map(|address| self.parts.call_address(address, request.clone(), REPLY_TIMEOUT));
+            .map(|address| self.parts.call_address(&address, request.clone(), REPLY_TIMEOUT));
         join_all(requests).await.into_iter().filter_map(Result::ok).collect()
+    }
+
+    /// Asks for a restart of the process, and never returns.
+    pub(crate) async fn restart(&self) {
+        self.restart_needed.send_replace(true);
+        std::future::pending().await
     }
 
     /// Waits until the node has to restart in order to recover its lost data.
@@ -352,7 +406,6 @@ fn node_infos(reply: PeerReply) -> Vec<NodeInfo> {
 mod tests {
     use a3_ports::Spawn as _;
     use a3_types::Hlc;
-    use tokio::time::timeout;
     use uuid::Uuid;
 
     use super::*;
@@ -417,7 +470,7 @@ mod tests {
         let disk = disk(|me| (me.unconfirmed_mark, me.awaits_member) = (Some(5), true));
         let tasks = Arc::default();
         let detector = start_on(&disk, &tasks);
-        let mut start = std::pin::pin!(detector.check_disk_at_startup());
+        let mut start = pin!(detector.check_disk_at_startup());
         assert!(timeout(LONG, &mut start).await.is_err());
 
         receive_from(&detector, 2, None).unwrap();

@@ -18,7 +18,7 @@ use tokio::time::sleep;
 use super::{REPLY_TIMEOUT, RETRY_INTERVAL, RollbackDetector};
 
 impl RollbackDetector {
-    fn disk_report(&self, topology: Option<&Topology>) -> DiskReport {
+    pub(super) fn disk_report(&self, topology: Option<&Topology>) -> DiskReport {
         let node = self.identity.node;
         let instance = self.identity.instance;
         let epoch = topology.map(|topology| topology.epoch).unwrap_or_default();

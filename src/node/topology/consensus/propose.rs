@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use a3_ports::{Announcement, PeerError, PeerReply, PeerRequest};
+use a3_ports::{Announcement, PeerError, PeerReply, PeerRequest, StoreError};
 use a3_protocol::topology::change::{self, TopologyRequest};
 use a3_protocol::topology::consensus::{VoteRound, with_data_loss, with_replacement};
 use a3_types::{Ballot, Epoch, Hlc, InstanceId, Member, NodeNum, Slot, Topology};
@@ -59,8 +59,9 @@ impl TopologyConsensus {
         let topology = match incumbent {
             None => self.decide_join(epoch, newcomer).await?,
             Some(member) if member.node == self.parts.me => None,
+            // A successor need not wait, but its directory may be a copy, so always probe first.
             Some(member)
-                if succeeds.contains(&member.instance) || self.confirm_dead(member).await? =>
+                if self.confirm_dead(member).await? || succeeds.contains(&member.instance) =>
             {
                 self.decide_replacement(epoch, &newcomer).await
             }
@@ -110,13 +111,41 @@ impl TopologyConsensus {
     /// Records a data loss in the topology for every slot whose only replica was this node. Returns
     /// `false` if the vote was inconclusive and must be retried.
     pub(crate) async fn record_unreplicated_slots_as_lost(&self) -> bool {
+        self.record_loss(|current, slot| {
+            current.previous_replicas(slot).unwrap_or(current.home_replicas(slot))
+                == [self.parts.me]
+        })
+        .await
+    }
+
+    /// If an operator has accepted a loss on this node, records it in the topology before the node
+    /// serves its slots. Otherwise, a conditional write could reuse the version of a lost one.
+    ///
+    /// # Errors
+    /// Fails if the store does. The next start then records the loss again.
+    pub(crate) async fn record_accepted_loss(&self) -> Result<(), StoreError> {
+        let store = &self.parts.store;
+        if !store.has_unrecorded_loss() {
+            return Ok(());
+        }
+
+        let is_stored_here = |current: &Topology, slot| {
+            let previous = current.previous_replicas(slot).unwrap_or_default();
+            previous.iter().chain(current.home_replicas(slot)).any(|node| *node == self.parts.me)
+        };
+        while !self.record_loss(is_stored_here).await {
+            sleep(Duration::from_millis(RETRY_DELAY_MS_MAX)).await;
+        }
+
+        store.mark_loss_recorded().await?;
+        self.parts.routing.set_rebuilding(store.identity().rebuilding);
+        Ok(())
+    }
+
+    /// Proposes a topology that records a data loss. Returns `false` if the vote was inconclusive.
+    async fn record_loss(&self, is_lost: impl Fn(&Topology, Slot) -> bool) -> bool {
         let step = |current: &Topology| {
-            let is_only_replica = |slot: &Slot| {
-                let replicas =
-                    current.previous_replicas(*slot).unwrap_or(current.home_replicas(*slot));
-                replicas == [self.parts.me]
-            };
-            let lost_slots = Slot::all().filter(is_only_replica).collect();
+            let lost_slots = Slot::all().filter(|slot| is_lost(current, *slot)).collect();
             with_data_loss(current, lost_slots, self.time_of_loss()).ok_or(())
         };
         !matches!(self.decide(step).await, Ok(None))
