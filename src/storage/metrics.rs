@@ -5,7 +5,8 @@ use std::sync::{Arc, OnceLock};
 
 use a3_ports::metrics::{self, Counter, Gauge, Histogram};
 use a3_ports::{StoreError, log};
-use a3_types::{Key, Slot, Version};
+use a3_types::{Key, Slot, SlotSet, Version};
+use parking_lot::Mutex;
 use rusqlite::ErrorCode;
 
 metrics::table! {
@@ -48,6 +49,8 @@ pub(crate) struct Metrics {
     conflicts: Counter,
     /// SQLite's error message for the first damaged page.
     page_error: Arc<OnceLock<String>>,
+    /// The slots with damage that the scrub has not heard of yet.
+    suspect_slots: Arc<Mutex<SlotSet>>,
 }
 
 impl Metrics {
@@ -65,11 +68,22 @@ impl Metrics {
             damaged_rows: metrics::counter(STORE_DAMAGED, &[]),
             conflicts: metrics::counter(STORE_CONFLICTS, &[]),
             page_error: Arc::default(),
+            suspect_slots: Arc::default(),
         }
     }
 
-    /// Counts and logs a damaged row.
+    /// Counts and logs a damaged row, and requests an early scrub of its slot.
     pub(crate) fn report_damaged_row(&self, slot: Slot, key: &dyn Display, what: &dyn Display) {
+        self.log_damaged_row(slot, key, what);
+        self.suspect_slots.lock().insert(slot);
+    }
+
+    pub(crate) fn take_suspect_slots(&self) -> SlotSet {
+        std::mem::take(&mut self.suspect_slots.lock())
+    }
+
+    /// Counts and logs a damaged row.
+    pub(crate) fn log_damaged_row(&self, slot: Slot, key: &dyn Display, what: &dyn Display) {
         self.damaged_rows.increment(1);
         log::error!(%slot, %key, %what, "a stored row is damaged and will not be used");
     }

@@ -10,11 +10,13 @@ use crate::cli::client::{Client, HostArgs, block_on, fetch};
 use crate::cli::output::{self, Output};
 use crate::rest::NodeName;
 use crate::rest::cluster::PlacementBody;
+use crate::rest::placement::PlacementReport;
 use crate::rest::records::CopyBody;
 
 /// Show a key's home replicas and fallbacks.
 ///
 /// The key does not have to exist. The command compares the home replicas without repairing them.
+/// However, a replica that finds its copy damaged restores it within seconds.
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Where {
     /// Key to locate (1 to 1024 bytes).
@@ -50,7 +52,8 @@ pub(in crate::cli) fn placement_path(key: &[u8]) -> String {
     format!("/cluster/placement?key={}", percent_encode(key, NON_ALPHANUMERIC))
 }
 
-fn render(placement: &PlacementBody) -> String {
+fn render(report: &PlacementReport) -> String {
+    let PlacementReport { placement, damaged } = report;
     let PlacementBody { slot, token, home_replicas, fallbacks, reachable, copies, .. } = placement;
     let header = ["NODE", "ROLE", "REACHABLE", "COPY"];
     let mut table = output::new_table(if copies.is_some() { &header } else { &header[..3] });
@@ -60,6 +63,7 @@ fn render(placement: &PlacementBody) -> String {
         let is_reachable = if reachable.contains(node) { "yes" } else { "no" };
         let mut cells = vec![node.to_string(), role.to_owned(), is_reachable.to_owned()];
         match copies {
+            Some(_) if damaged.contains(node) => cells.push("damaged".to_owned()),
             Some(copies) if home_replicas.contains(node) => {
                 cells.push(copy_cell(copies.iter().find(|copy| copy.node == *node)));
             }
@@ -71,7 +75,7 @@ fn render(placement: &PlacementBody) -> String {
 
     let text = format!("slot {slot}, token {token}\n\n{}", output::render_table(&table));
     match copies {
-        Some(copies) => format!("{text}\n\n{}", summarize_copies(home_replicas, copies)),
+        Some(copies) => format!("{text}\n\n{}", summarize_copies(home_replicas, copies, damaged)),
         None => text,
     }
 }
@@ -85,12 +89,19 @@ fn copy_cell(copy: Option<&CopyBody>) -> String {
     }
 }
 
-/// Describes whether the copies are equal, and which home replicas did not reply.
-fn summarize_copies(home_replicas: &[NodeName], copies: &[CopyBody]) -> String {
+/// Describes whether the copies are equal, and which home replicas are damaged or did not reply.
+fn summarize_copies(
+    home_replicas: &[NodeName],
+    copies: &[CopyBody],
+    damaged: &[NodeName],
+) -> String {
     let mut parts = Vec::from_iter(compare_copies(copies));
+    if !damaged.is_empty() {
+        parts.push(format!("damaged on {}", sorted_list(damaged.to_vec())));
+    }
 
     let mut silent = home_replicas.to_vec();
-    silent.retain(|node| copies.iter().all(|copy| copy.node != *node));
+    silent.retain(|node| !damaged.contains(node) && copies.iter().all(|copy| copy.node != *node));
     if !silent.is_empty() {
         parts.push(format!("no reply from {}", sorted_list(silent)));
     }
@@ -132,7 +143,7 @@ mod tests {
 
     #[test]
     fn home_replicas_come_before_fallbacks() {
-        let placement: PlacementBody = serde_json::from_value(serde_json::json!({
+        let placement: PlacementReport = serde_json::from_value(serde_json::json!({
             "slot": "0c", "token": "0c9a", "home_replicas": ["n3", "n1"], "fallbacks": ["n2"],
             "reachable": ["n1", "n2"],
         }))
@@ -152,6 +163,18 @@ mod tests {
     }
 
     #[test]
+    fn damaged_copy_is_not_shown_as_a_missing_reply() {
+        let report = serde_json::json!({
+            "home_replicas": ["n1", "n2"], "reachable": ["n1"], "copies": [], "damaged": ["n1"],
+        });
+
+        let text = render(&serde_json::from_value(report).unwrap());
+
+        assert!(text.lines().nth(3).unwrap().ends_with("damaged"), "{text}");
+        assert!(text.ends_with("damaged on n1; no reply from n2"), "{text}");
+    }
+
+    #[test]
     fn copies_are_compared_by_their_versions() {
         let homes = [1, 2, 3].map(|node| NodeName::from(a3_types::NodeNum(node)));
         // Compared as text, the older version would sort last.
@@ -163,7 +186,7 @@ mod tests {
                 version: version.map(str::to_owned),
                 live,
             };
-            summarize_copies(&homes, &homes.iter().zip(versions).map(copy).collect::<Vec<_>>())
+            summarize_copies(&homes, &homes.iter().zip(versions).map(copy).collect::<Vec<_>>(), &[])
         };
 
         assert_eq!(summarize(&[new, new, new], true), "3 equal copies");

@@ -23,6 +23,9 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 ///
 /// This runs anti-entropy now instead of waiting for the next background round. The repair
 /// continues after the command exits.
+///
+/// Unless you pass --dry-run or --chunks, every member then checks its rows for up to five seconds,
+/// and restores those that are damaged or missing.
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Repair {
     /// Count the differences without repairing them.

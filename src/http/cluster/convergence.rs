@@ -80,6 +80,9 @@ async fn convergence(State(api): Api, uri: Uri) -> Result<Json<ConvergenceBody>,
 /// Runs anti-entropy immediately: the node compares all slots that it shares with its peers, and
 /// stale records are updated on both sides. The request returns without waiting for the repair. Use
 /// the path in `Location` to track its progress.
+///
+/// Unless `dry_run` or `chunks` is set, every reachable member then checks its rows for up to five
+/// seconds, and restores those that are damaged or missing.
 #[utoipa::path(
     post,
     path = "/repair",

@@ -1,6 +1,7 @@
 //! Status reports about a node and its cluster, for operators. Most are built from in-memory state.
 
 mod cluster;
+mod damage;
 pub(crate) mod majority;
 mod readiness;
 pub mod repair;

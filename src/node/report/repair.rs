@@ -169,6 +169,12 @@ async fn run_repair(
         }
     }
 
+    // The rounds trust the stored hashes, which do not reflect damage to the rows behind them.
+    let is_full_repair = !request.dry_run && request.chunks.is_empty();
+    if is_full_repair && progress.unless_aborted(driver.scrub_members(progress)).await.is_none() {
+        return OperationState::Aborted;
+    }
+
     if failures.is_empty() {
         OperationState::Done
     } else {

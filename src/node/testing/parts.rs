@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use a3_ports::testing::ModelStore;
 use a3_ports::{NodeStateStore, Peers};
-use a3_types::{Hlc, Topology};
+use a3_types::{Epoch, FeatureLevel, Hlc, InfoVersion, NodeInfo, NodeNum, NodeState, Topology};
 
-use super::fakes::{FakeClock, FakeStore};
+use super::fakes::{FakeClock, FakeStore, topology};
 use super::world::{SeededEntropy, Tasks};
 use crate::clock::NodeClock;
 use crate::parts::NodeParts;
@@ -46,4 +46,27 @@ pub(crate) fn node_parts(
     let parts = new_parts(peers, store, wall, tasks);
     parts.routing.install(topology);
     NodeParts { clock: NodeClock::new(wall.clone(), Duration::from_secs(300), Hlc::ZERO), ..parts }
+}
+
+/// Returns a member's info as gossip reports it.
+pub(crate) fn node_info(me: NodeNum, epoch: Epoch) -> NodeInfo {
+    let member = topology(1, 3, 2).member(me).unwrap().clone();
+    NodeInfo {
+        prefix_rules: Some(7),
+        stamp: InfoVersion { node: me, instance: member.instance, generation: 1, info: 1 },
+        mesh_address: member.mesh_address,
+        http_address: member.http_address,
+        zone: None,
+        weight: 1,
+        state: NodeState::Serving,
+        program: "0".into(),
+        epoch,
+        keys: 0,
+        bytes: 0,
+        hints: Vec::new(),
+        requests_per_second: 0,
+        p99_us: None,
+        features: FeatureLevel::SUPPORTED,
+        health: Default::default(),
+    }
 }

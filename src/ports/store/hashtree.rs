@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use a3_types::{HashSum, Key, Leaf, LeafEntry, Record, Slot, Token};
+use a3_types::{HashSum, Key, Leaf, LeafEntry, Record, Slot, SlotSet, Token};
 
 use super::StoreFuture;
 
@@ -53,6 +53,12 @@ pub trait HashTreeStore: Send + Sync {
     /// Recomputes a slot's hashes from its rows in the background. Call this if the cached hashes
     /// turn out to be wrong.
     fn recompute_hashes(&self, slot: Slot);
+
+    /// Returns the slots in which the store has met a damaged row since the last call. This excludes
+    /// the damage that [`Self::leaf_contents`] returns to its caller.
+    fn take_suspect_slots(&self) -> SlotSet {
+        SlotSet::NONE
+    }
 
     /// Reads and verifies the rows under the given Merkle leaves, and returns them sorted by token.
     fn leaf_contents(&self, slot: Slot, leaves: Vec<Leaf>) -> StoreFuture<LeafContents>;

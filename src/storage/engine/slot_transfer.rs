@@ -55,8 +55,12 @@ pub(crate) fn read_page(
         // Read the purge floor after the rows, so that it accounts for any tombstone purged in the
         // meantime.
         Ok((entries, next)) => Ok(SlotPage { entries, floor: floors.get(slot).floor, next }),
-        Err(UnreadableRow { key, reason }) => {
-            metrics.report_damaged_row(slot, &key, &reason);
+        Err(UnreadableRow { key, reason, is_restorable }) => {
+            if is_restorable {
+                metrics.report_damaged_row(slot, &key, &reason);
+            } else {
+                metrics.log_damaged_row(slot, &key, &reason);
+            }
             Err(StoreError::Damaged(format!("{key}: {reason}")))
         }
     }
@@ -66,11 +70,18 @@ struct UnreadableRow {
     /// The row's key, or a placeholder if the key is unknown.
     key: String,
     reason: String,
+    /// Whether an early scrub could help. It cannot restore a register, and a bad page would make
+    /// it stop this node, which the transfer may need for other slots.
+    is_restorable: bool,
 }
 
 impl UnreadableRow {
     fn new(key: impl Display, reason: impl Display) -> Self {
-        Self { key: key.to_string(), reason: reason.to_string() }
+        Self { key: key.to_string(), reason: reason.to_string(), is_restorable: false }
+    }
+
+    fn restorable(key: impl Display, reason: &str) -> Self {
+        Self { is_restorable: true, ..Self::new(key, reason) }
     }
 }
 
@@ -97,7 +108,7 @@ fn read_entries(
     {
         let raw_key = row.get_ref(0).ok().and_then(row::bytes_of);
         let Some(key) = raw_key.and_then(|bytes| Key::new(bytes.to_vec()).ok()) else {
-            return Err(UnreadableRow::new("unreadable", "invalid key"));
+            return Err(UnreadableRow::restorable("unreadable", "invalid key"));
         };
 
         let entry = read_entry(conn, slot, key)?;
@@ -114,7 +125,7 @@ fn read_entry(conn: &Connection, slot: Slot, key: Key) -> Result<SlotEntry, Unre
     let record = match record::load(conn, slot, &key) {
         Ok(Some(LoadedRow { intact_row: Some(intact), .. })) => Some(intact.record),
         Ok(None) => None,
-        Ok(Some(_)) => return Err(UnreadableRow::new(&key, "checksum mismatch")),
+        Ok(Some(_)) => return Err(UnreadableRow::restorable(&key, "checksum mismatch")),
         Err(error) => return Err(UnreadableRow::new(&key, error)),
     };
 
@@ -152,7 +163,10 @@ fn check_complete(
             RowPlacement::InSlot(_) if next.is_some_and(|next| raw_key > next.as_bytes()) => break,
             RowPlacement::InSlot(_) => {}
             RowPlacement::WrongSlot => {
-                return Err(UnreadableRow::new(raw_key.escape_ascii(), "key is in the wrong slot"));
+                return Err(UnreadableRow::restorable(
+                    raw_key.escape_ascii(),
+                    "key is in the wrong slot",
+                ));
             }
             RowPlacement::EndOfWalk => break,
         }

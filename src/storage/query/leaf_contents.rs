@@ -85,7 +85,7 @@ impl LeafScan {
             let token = match placement {
                 RowPlacement::EndOfWalk => break,
                 RowPlacement::WrongSlot => {
-                    metrics.report_damaged_row(
+                    metrics.log_damaged_row(
                         slot,
                         &raw_key.escape_ascii(),
                         &"key is in the wrong slot",
@@ -118,7 +118,7 @@ impl LeafScan {
     ) -> rusqlite::Result<u64> {
         let slot = self.slot;
         let Ok(key) = Key::new(raw_key.to_vec()) else {
-            metrics.report_damaged_row(slot, &raw_key.escape_ascii(), &"invalid key");
+            metrics.log_damaged_row(slot, &raw_key.escape_ascii(), &"invalid key");
             self.contents.strays.push((slot.0.into(), raw_key.to_vec()));
             return Ok(0);
         };
@@ -127,7 +127,7 @@ impl LeafScan {
         match loaded.record() {
             Some(record) => self.contents.add(token, key, record),
             None => {
-                metrics.report_damaged_row(slot, &key, &"checksum mismatch");
+                metrics.log_damaged_row(slot, &key, &"checksum mismatch");
                 self.contents.damaged.push(key);
             }
         }
@@ -149,7 +149,7 @@ impl LeafScan {
             &mut self.contents.lost,
         )?;
         for raw_key in &self.contents.lost[len_before..] {
-            metrics.report_damaged_row(self.slot, &raw_key.escape_ascii(), &"unreadable register");
+            metrics.log_damaged_row(self.slot, &raw_key.escape_ascii(), &"unreadable register");
         }
         Ok(next)
     }

@@ -1,7 +1,7 @@
 //! Implements the [`HashTreeStore`] port.
 
 use a3_ports::{HashTreeStore, LeafContents, RecordPage, StoreFuture};
-use a3_types::{HashSum, Key, Leaf, Slot};
+use a3_types::{HashSum, Key, Leaf, Slot, SlotSet};
 use futures_util::FutureExt;
 
 use super::{SqliteStore, token_seed};
@@ -20,6 +20,10 @@ impl HashTreeStore for SqliteStore {
 
     fn recompute_hashes(&self, slot: Slot) {
         self.counters.invalidate_hashes(slot);
+    }
+
+    fn take_suspect_slots(&self) -> SlotSet {
+        self.status.metrics.take_suspect_slots()
     }
 
     fn leaf_contents(&self, slot: Slot, leaves: Vec<Leaf>) -> StoreFuture<LeafContents> {

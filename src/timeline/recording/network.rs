@@ -146,6 +146,8 @@ fn classify_call(call: &ReplicaCall, is_local: bool) -> Option<(MessageKind, Sub
     let mut proposed = None;
     let (kind, id) = match &call.request {
         ReplicaRequest::Read { .. } if is_local => return None,
+        // `a3 where` checks for damage before it reads the key, which would show up as two reads.
+        ReplicaRequest::Read { .. } if call.kind.is_background() => return None,
         ReplicaRequest::Remember { .. } => return None,
         ReplicaRequest::Read { .. } => (MessageKind::Read, SubjectId::Read),
         ReplicaRequest::Write { record, .. } => {

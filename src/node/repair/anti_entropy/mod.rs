@@ -20,6 +20,7 @@
 //!   the slots again after the topology change.
 
 pub mod agreement;
+mod early_scrub;
 mod equal_check;
 mod round;
 mod scrub;
@@ -32,7 +33,7 @@ mod write_result;
 mod tests;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::time::Duration;
 
 use a3_ports::metrics::{self, Counter, DIRECTIONS, Gauge};
@@ -41,8 +42,9 @@ use a3_protocol::repair::hashtree;
 use a3_protocol::topology::ring::Ring;
 use a3_types::limits::{DIFFERING_KEYS_BYTES_MAX, DIFFERING_KEYS_MAX};
 use a3_types::text::pluralize;
-use a3_types::{CompareDepth, Epoch, Key, NodeNum, PairConvergence};
+use a3_types::{CompareDepth, Epoch, Key, NodeNum, PairConvergence, SlotSet};
 use futures_util::stream::{self, StreamExt};
+use parking_lot::Mutex;
 use tokio::sync::{Mutex as AsyncMutex, Semaphore};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -93,6 +95,10 @@ pub struct AntiEntropy {
     comparison_permits: Semaphore,
     /// When the last scrub finished, in Unix milliseconds, or 0 if none has.
     last_scrub_ms: AtomicU64,
+    /// The slots that are waiting for an early scrub.
+    suspect_slots: Mutex<SlotSet>,
+    /// Where the next manual repair starts to search for damage.
+    next_slot_to_search: AtomicU8,
     history: AgreementHistory,
     metrics: Metrics,
     /// The number of client requests that this node had served when it last replied to an
@@ -107,6 +113,8 @@ impl AntiEntropy {
             repair_lock: AsyncMutex::new(()),
             comparison_permits: Semaphore::new(CONCURRENT_COMPARISONS),
             last_scrub_ms: AtomicU64::new(0),
+            suspect_slots: Mutex::new(SlotSet::NONE),
+            next_slot_to_search: AtomicU8::new(0),
             history: AgreementHistory::default(),
             metrics: Metrics::new(),
             last_request_count: AtomicU64::new(0),
@@ -117,8 +125,10 @@ impl AntiEntropy {
         let spawn = &self.parts.spawn;
         let rounds = Arc::clone(self);
         let scrub = Arc::clone(self);
+        let early_scrub = Arc::clone(self);
         spawn.spawn(Box::pin(async move { rounds.round_loop().await }));
         spawn.spawn(Box::pin(async move { scrub.scrub_loop().await }));
+        spawn.spawn(Box::pin(async move { early_scrub.early_scrub_loop().await }));
     }
 
     async fn round_loop(&self) {

@@ -1,6 +1,7 @@
 //! The scrub slowly reads every row once a day, so that damage is found while the other replicas
 //! can still repair it. If a damaged row is rejecting writes, its slot is scrubbed right away,
 //! because a corrupt version could otherwise block clients from ever replacing the row.
+//! Other damage that the node already knows about is left to `early_scrub`.
 //!
 //! The stored hashes change only when a record is written, so the scrub can detect damage by
 //! hashing the rows again. It syncs the affected leaves with the slot's other home replicas, and
@@ -47,7 +48,7 @@ const PAUSE_MIN: Duration = Duration::from_millis(20);
 
 /// The damaged parts of a slot.
 #[derive(Debug, Default, PartialEq)]
-struct DamagedRows {
+pub(super) struct DamagedRows {
     leaves: BTreeSet<Leaf>,
     /// The raw slot and key columns of the damaged rows.
     rows: Vec<(i64, Vec<u8>)>,
@@ -124,7 +125,7 @@ impl AntiEntropy {
 
             let started_at = Instant::now();
             match self.find_damage(&ring, slot).await {
-                Ok(damage) if damage == DamagedRows::default() => {}
+                Ok(damage) if damage.is_empty() => {}
                 Ok(damage) => {
                     result.has_damaged_register |= damage.has_damaged_register;
                     result.damaged_leaves += damage.leaves.len();
@@ -143,57 +144,94 @@ impl AntiEntropy {
     }
 
     /// Reads a slot, and checks its rows against their checksums and the stored leaf hashes.
-    async fn find_damage(&self, ring: &Ring, slot: Slot) -> Result<DamagedRows, StoreError> {
-        let leaves: Vec<Leaf> = Span::from_slot(slot).leaves().collect();
-        let before = self.parts.store.leaf_sums(slot);
-        if before.is_none() {
+    pub(super) async fn find_damage(
+        &self,
+        ring: &Ring,
+        slot: Slot,
+    ) -> Result<DamagedRows, StoreError> {
+        if self.parts.store.leaf_sums(slot).is_none() {
             // The hashes are still being computed, or computing them failed and needs a retry.
             self.parts.store.recompute_hashes(slot);
         }
-        let contents = self.parts.store.leaf_contents(slot, leaves.clone()).await?;
-        let after = self.parts.store.leaf_sums(slot);
 
+        let leaves: Vec<Leaf> = Span::from_slot(slot).leaves().collect();
+        let (contents, mismatched_leaves) = self.read_and_check_leaves(slot, &leaves).await?;
         let mut damage = DamagedRows::new(ring, slot, &contents);
-        let Some((before, after)) = before.zip(after) else { return Ok(damage) };
-
-        for ((leaf, hash_before), hash_after) in leaves.into_iter().zip(before).zip(after) {
-            let actual_hash = contents.leaves.get(&leaf).copied().unwrap_or_default();
-            // A leaf that was written to during the read cannot be checked.
-            if hash_before == hash_after && hash_after != actual_hash {
-                damage.leaves.insert(leaf);
-            }
-        }
+        damage.leaves.extend(mismatched_leaves);
         Ok(damage)
+    }
+
+    /// Returns the contents of `leaves`, and the leaves whose rows do not match the stored hash.
+    pub(super) async fn read_and_check_leaves(
+        &self,
+        slot: Slot,
+        leaves: &[Leaf],
+    ) -> Result<(LeafContents, Vec<Leaf>), StoreError> {
+        let before = self.parts.store.leaf_sums(slot);
+        let contents = self.parts.store.leaf_contents(slot, leaves.to_vec()).await?;
+        let after = self.parts.store.leaf_sums(slot);
+        let Some((before, after)) = before.zip(after) else { return Ok((contents, Vec::new())) };
+
+        let is_mismatched = |leaf: &Leaf| {
+            let index = leaf.index_in_slot();
+            let actual_hash = contents.leaves.get(leaf).copied().unwrap_or_default();
+            // A leaf that was written to during the read cannot be checked.
+            before[index] == after[index] && after[index] != actual_hash
+        };
+        let mismatched_leaves = leaves.iter().copied().filter(is_mismatched).collect();
+        Ok((contents, mismatched_leaves))
     }
 
     /// Restores damaged rows from the other home replicas, and deletes those that none of them has.
     async fn repair_damage(&self, ring: &Ring, slot: Slot, damage: DamagedRows) {
-        let leaves: Vec<Span> = damage.leaves.iter().copied().map(Span::from_leaf).collect();
-        let mut all_replied = true;
-        let newest = NewestRecords::default();
-        for (slot, leaves) in hashtree::group_by_slot(&leaves) {
-            all_replied &= self.exchange_with_all_replicas(ring, slot, &leaves, &newest).await;
-        }
-
-        if all_replied {
-            self.overwrite_damaged_rows(ring, slot, newest).await;
+        if self.restore_rows(ring, slot, &damage, &OperationProgress::default()).await {
             self.delete_damaged_rows(slot, damage).await;
         }
         self.parts.store.recompute_hashes(slot);
     }
 
-    async fn overwrite_damaged_rows(&self, ring: &Ring, slot: Slot, newest: NewestRecords) {
+    /// Restores damaged rows from the other home replicas. Returns whether all of them replied.
+    pub(super) async fn restore_rows(
+        &self,
+        ring: &Ring,
+        slot: Slot,
+        damage: &DamagedRows,
+        progress: &OperationProgress,
+    ) -> bool {
+        let leaves: Vec<Span> = damage.leaves.iter().copied().map(Span::from_leaf).collect();
+        let mut all_replied = true;
+        let newest = NewestRecords::default();
+        for (slot, leaves) in hashtree::group_by_slot(&leaves) {
+            all_replied &=
+                self.exchange_with_all_replicas(ring, slot, &leaves, &newest, progress).await;
+        }
+
+        if all_replied {
+            match self.overwrite_damaged_rows(ring, newest).await {
+                Ok(rows) => progress.add_received(rows),
+                Err(error) => log::warn!(%slot, %error, "cannot replace damaged rows"),
+            }
+        }
+        all_replied
+    }
+
+    /// Stores the records whatever versions the damaged rows claim, and returns their number.
+    async fn overwrite_damaged_rows(
+        &self,
+        ring: &Ring,
+        newest: NewestRecords,
+    ) -> Result<u64, StoreError> {
         let entries: Vec<_> = newest
             .take()
             .into_iter()
             .map(|(key, record)| (ring.token(&key), (key, Some(record), None)))
             .collect();
 
-        if !entries.is_empty()
-            && let Err(error) = self.parts.store.merge_slot(entries).await
-        {
-            log::warn!(%slot, %error, "cannot replace damaged rows");
+        let count = entries.len() as u64;
+        if count > 0 {
+            self.parts.store.merge_slot(entries).await?;
         }
+        Ok(count)
     }
 
     /// Deletes the rows that are still damaged after the repair.
@@ -217,6 +255,7 @@ impl AntiEntropy {
         slot: Slot,
         leaves: &[Leaf],
         newest: &NewestRecords,
+        progress: &OperationProgress,
     ) -> bool {
         let homes = ring.placement(slot).home_replicas();
         if !homes.contains(&self.parts.me) {
@@ -227,7 +266,7 @@ impl AntiEntropy {
             homes.iter().copied().filter(|node| *node != self.parts.me).collect();
         let mut successes = 0;
         for peer in others.iter().filter(|node| self.parts.health.is_reachable(**node)) {
-            match self.exchange_leaves(*peer, slot, leaves, newest).await {
+            match self.exchange_leaves(*peer, slot, leaves, newest, progress).await {
                 Ok(()) => successes += 1,
                 Err(error) => {
                     log::warn!(%slot, %peer, stop = %error, "cannot repair damaged rows from a peer's copy")
@@ -288,15 +327,19 @@ impl AntiEntropy {
         slot: Slot,
         leaves: &[Leaf],
         newest: &NewestRecords,
+        progress: &OperationProgress,
     ) -> Result<(), RoundError> {
         let _guard = self.repair_lock.lock().await;
-        let progress = OperationProgress::default();
-        let task = RoundTask { replacements: Some(newest), ..RoundTask::new(peer, &progress) };
+        let task = RoundTask { replacements: Some(newest), ..RoundTask::new(peer, progress) };
         self.scrub_round(&task, slot, leaves).await
     }
 }
 
 impl DamagedRows {
+    pub(super) fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+
     /// Collects the damage that is evident from the rows alone, without the stored hashes.
     fn new(ring: &Ring, slot: Slot, contents: &LeafContents) -> Self {
         let mut leaves: BTreeSet<Leaf> =

@@ -7,8 +7,8 @@ use a3_ports::{PeerError, PeerReply};
 use a3_protocol::repair::hashtree::{self, SlotSums};
 use a3_protocol::topology::ring::Ring;
 use a3_types::{
-    ChunkHashes, CompareDepth, Epoch, Key, LeafComparison, LeafDifference, NodeNum, Slot, SlotSet,
-    Span,
+    ChunkHashes, CompareDepth, Epoch, Key, LeafComparison, LeafDifference, NodeNum,
+    PairConvergence, Slot, SlotSet, Span,
 };
 
 use super::snapshot::HashTreeSnapshot;
@@ -59,7 +59,8 @@ impl AntiEntropy {
 
         let refused = |error: a3_ports::StoreError| PeerError::Refused(error.to_string());
         expiry::expire_values(&self.parts).await.map_err(refused)?;
-        let contents = self.parts.store.leaf_contents(slot, leaves).await.map_err(refused)?;
+        let contents =
+            self.read_leaves_to_compare(slot, &leaves, names_only).await.map_err(refused)?;
         let differences = match up_to {
             Some(up_to) => hashtree::differences_up_to(&held, &contents.intact, up_to),
             None => hashtree::differences(
@@ -114,6 +115,8 @@ impl AntiEntropy {
     }
 
     /// Compares this node with another member, for a peer that is building a convergence report.
+    /// A deep comparison with itself checks this node's rows against its own hashes, and restores
+    /// those that differ.
     ///
     /// # Errors
     /// Returns `Refused` with the reason why the comparison failed.
@@ -122,6 +125,12 @@ impl AntiEntropy {
         with: NodeNum,
         depth: CompareDepth,
     ) -> Result<PeerReply, PeerError> {
+        if with == self.parts.me && depth == CompareDepth::Deep {
+            let differing = self.search_and_restore().await;
+            let result = PairConvergence { differing, ..PairConvergence::default() };
+            return Ok(PeerReply::Convergence(Box::new(result)));
+        }
+
         let convergence = self
             .compare_with_timeout(with, depth)
             .await

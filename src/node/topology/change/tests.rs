@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use a3_ports::testing::ModelStore;
 use a3_ports::{NodeInfo, Spawn};
 use a3_types::{
-    Accepted, Ballot, Content, Epoch, FeatureLevel, Hlc, IdempotencyHistory, InfoVersion, Key,
-    NodeState, OpId, Record, Register, Version, WriterId,
+    Accepted, Ballot, Content, Epoch, Hlc, IdempotencyHistory, Key, NodeState, OpId, Record,
+    Register, Version, WriterId,
 };
 use futures_util::FutureExt;
 use parking_lot::Mutex;
@@ -18,7 +18,7 @@ use super::*;
 use crate::shared::directory::MemberDirectory;
 use crate::shared::routing::Routing;
 use crate::testing::fakes::{CallResult, FakeClock, FakeStore, Wiring, topology};
-use crate::testing::parts::node_parts;
+use crate::testing::parts::{node_info, node_parts};
 use crate::testing::world::Tasks;
 
 const NOW_MS: u64 = 1_700_000_000_000;
@@ -248,35 +248,12 @@ async fn down_member_is_removed_without_data_loss_with_two_copies() {
     }
 }
 
-/// Returns a member's info as gossip reports it.
-fn info(me: NodeNum, epoch: Epoch) -> NodeInfo {
-    let member = topology(1, 3, 2).member(me).unwrap().clone();
-    NodeInfo {
-        prefix_rules: Some(7),
-        stamp: InfoVersion { node: me, instance: member.instance, generation: 1, info: 1 },
-        mesh_address: member.mesh_address,
-        http_address: member.http_address,
-        zone: None,
-        weight: 1,
-        state: NodeState::Serving,
-        program: "0".into(),
-        epoch,
-        keys: 0,
-        bytes: 0,
-        hints: Vec::new(),
-        requests_per_second: 0,
-        p99_us: None,
-        features: FeatureLevel::SUPPORTED,
-        health: Default::default(),
-    }
-}
-
 /// On a busy machine, replies are late enough for both failure detectors to give up on a member.
 #[tokio::test(start_paused = true)]
 async fn suspect_blocks_a_change_only_if_it_does_not_reply() {
     let cluster = cluster(3, 2);
     let driver = &cluster.at(ONE).change_driver;
-    cluster.wire.infos.lock().push(info(THREE, Epoch(1)));
+    cluster.wire.infos.lock().push(node_info(THREE, Epoch(1)));
     cluster.set(std::iter::once(THREE), Liveness::Suspect);
     while driver.parts.health.is_reachable(THREE) {
         driver.parts.health.on_timeout(THREE);
@@ -295,7 +272,7 @@ async fn suspect_blocks_a_change_only_if_it_does_not_reply() {
 async fn rebuilding_member_blocks_a_change_until_it_is_ready() {
     let cluster = cluster(3, 2);
     let driver = &cluster.at(ONE).change_driver;
-    let mut ready = info(THREE, Epoch(1));
+    let mut ready = node_info(THREE, Epoch(1));
     cluster.at(ONE).directory.update_info(NodeInfo { state: NodeState::Starting, ..ready.clone() });
 
     let refusal = driver.begin(TopologyRequest::Leave(TWO)).await.unwrap_err();
@@ -327,7 +304,7 @@ async fn newer_topology_is_fetched_from_a_live_member() {
     let next = Topology { epoch: Epoch(2), ..(*topology(1, 3, 2)).clone() };
     cluster.at(TWO).consensus.adopt(Arc::new(next)).await;
     for node in [ONE, TWO] {
-        assert!(cluster.at(THREE).directory.update_info(info(node, Epoch(2))));
+        assert!(cluster.at(THREE).directory.update_info(node_info(node, Epoch(2))));
     }
 
     sleep(Duration::from_secs(5)).await;

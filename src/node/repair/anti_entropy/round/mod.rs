@@ -287,7 +287,8 @@ impl Round<'_> {
         while !leaves.is_empty() {
             self.throttle.start_step();
             let part = &leaves[..self.leaves_per_batch.min(leaves.len())];
-            let contents = self.anti_entropy.parts.store.leaf_contents(slot, part.to_vec()).await?;
+            let is_dry_run = !self.task.should_repair;
+            let contents = self.anti_entropy.read_leaves_to_compare(slot, part, is_dry_run).await?;
 
             // A dry run counts damaged rows as differences. Their keys are reported once, with the
             // first batch.
@@ -330,7 +331,7 @@ impl Round<'_> {
             leaves: leaves.to_vec(),
             held: held.iter().map(|(entry, _)| *entry).collect(),
             names_only: !self.task.should_repair,
-            up_to: self.task.purge_scope.as_ref().map(|(up_to, _)| *up_to),
+            up_to: self.task.compare_up_to(),
         });
         let PeerReply::Differences(difference) = self.call_peer(request).await? else {
             return Err(unexpected_reply());

@@ -1,6 +1,7 @@
 //! Rounds between two drivers with in-memory stores, wired together directly.
 
 mod damage;
+mod early_scrub;
 mod moving;
 mod uncounted;
 
@@ -372,7 +373,7 @@ async fn rebuilding_node_is_not_compared() {
         pair.drivers[&ONE].repair(OTHER, &[], true, &OperationProgress::default()).await,
         Err(RoundError::Rebuilding)
     );
-    let reply = pair.drivers[&OTHER].handle_chunk_hash(ONE, Epoch(1), a3_types::SlotSet::NONE, &[]);
+    let reply = pair.drivers[&OTHER].handle_chunk_hash(ONE, Epoch(1), SlotSet::NONE, &[]);
     assert!(matches!(reply, Err(PeerError::Refused(_))), "{reply:?}");
 
     pair.routing.set_rebuilding(false);

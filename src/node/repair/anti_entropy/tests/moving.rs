@@ -94,6 +94,6 @@ async fn scrub_repairs_moving_slots_but_defers_setting_aside() {
 #[tokio::test(start_paused = true)]
 async fn comparison_is_rejected_for_another_epoch() {
     let pair = pair();
-    let reply = pair.drivers[&OTHER].handle_chunk_hash(ONE, Epoch(7), a3_types::SlotSet::NONE, &[]);
+    let reply = pair.drivers[&OTHER].handle_chunk_hash(ONE, Epoch(7), SlotSet::NONE, &[]);
     assert_eq!(reply, Ok(PeerReply::WrongEpoch { epoch: Epoch(1) }));
 }

@@ -1,0 +1,92 @@
+//! Damage that is restored before the daily scrub.
+
+use a3_ports::{NodeInfo, NodeState};
+use futures_util::future::join_all;
+
+use super::*;
+use crate::testing::parts::node_info;
+
+impl Pair {
+    /// Has both nodes report `state` to each other. Later reports need a higher `sequence`.
+    fn report_state(&self, state: NodeState, sequence: u64) {
+        for (node, peer) in [(ONE, OTHER), (OTHER, ONE)] {
+            let mut info = NodeInfo { state, ..node_info(peer, Epoch(1)) };
+            info.stamp.info = sequence;
+            self.drivers[&node].parts.directory.update_info(info);
+        }
+    }
+
+    async fn run_early_scrubs(&self) {
+        let loops = self.drivers.values().map(|driver| driver.early_scrub_loop());
+        let _ = timeout(Duration::from_secs(3), join_all(loops)).await;
+    }
+
+    fn damaged_rows(&self) -> [usize; 2] {
+        [ONE, OTHER].map(|node| self.wire.stores[&node].damaged().len())
+    }
+}
+
+fn pair_with_damage_on(nodes: &[NodeNum]) -> Pair {
+    let pair = pair();
+    pair.report_state(NodeState::Serving, 1);
+    for node in [ONE, OTHER] {
+        // An ordinary round would skip a write this recent.
+        pair.put(node, "k", NOW_MS, "x");
+    }
+    for node in nodes {
+        pair.damage(*node, "k", false);
+    }
+    pair
+}
+
+#[tokio::test(start_paused = true)]
+async fn damage_that_a_comparison_meets_is_restored_within_seconds() {
+    for node in [ONE, OTHER] {
+        let pair = pair_with_damage_on(&[node]);
+
+        pair.compare(CompareDepth::Deep).await;
+        pair.run_early_scrubs().await;
+
+        assert_eq!(pair.damaged_rows(), [0, 0]);
+        assert!(pair.record(node, "k").is_some());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn row_without_intact_copy_is_neither_deleted_nor_scrubbed_again() {
+    let pair = pair_with_damage_on(&[ONE, OTHER]);
+    pair.compare(CompareDepth::Deep).await;
+    pair.requests();
+
+    pair.run_early_scrubs().await;
+    pair.run_early_scrubs().await;
+
+    assert_eq!(pair.requests(), ["range", "range"], "each node asks once");
+    assert_eq!(pair.damaged_rows(), [1, 1]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn early_scrub_waits_until_another_replica_is_serving() {
+    let pair = pair_with_damage_on(&[ONE]);
+    pair.compare(CompareDepth::Deep).await;
+
+    pair.report_state(NodeState::Starting, 2);
+    pair.run_early_scrubs().await;
+    assert_eq!(pair.damaged_rows(), [1, 0]);
+
+    pair.report_state(NodeState::Serving, 3);
+    pair.run_early_scrubs().await;
+    assert_eq!(pair.damaged_rows(), [0, 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn manual_repair_restores_unnoticed_damage_on_any_member() {
+    for node in [ONE, OTHER] {
+        let pair = pair_with_damage_on(&[node]);
+
+        pair.drivers[&ONE].scrub_members(&OperationProgress::default()).await;
+
+        assert_eq!(pair.damaged_rows(), [0, 0]);
+        assert!(pair.record(node, "k").is_some());
+    }
+}
