@@ -263,7 +263,7 @@ impl BackupJob {
         remove_temp_copy(&self.source.copy_path);
         let result = match self.prepare_copy() {
             Err(error) if self.may_succeed_in_place(&error) => {
-                log::info!(%error, "cannot make a copy; backing up directly from the database file");
+                log::info!(%error, "cannot make a copy; backing up the database file directly");
                 remove_temp_copy(&self.source.copy_path);
                 self.prepare_in_place()
             }

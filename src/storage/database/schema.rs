@@ -71,9 +71,9 @@ pub(crate) fn cookie(conn: &Connection) -> rusqlite::Result<i64> {
     conn.prepare_cached("PRAGMA schema_version")?.query_row([], |row| row.get(0))
 }
 
-/// Drops the statistics of `ANALYZE`, and a user's indexes and triggers on our tables. If `version`,
-/// the file's schema, is an older one, this also frees the names that the migrations need. A
-/// damaged schema is left unchanged.
+/// Drops the statistics of `ANALYZE`, and a user's indexes and triggers on our tables. If the file
+/// has an older schema `version`, this also frees the names that the migrations need. A damaged
+/// schema is left unchanged.
 pub(crate) fn remove_conflicts(conn: &Connection, version: u32) -> rusqlite::Result<()> {
     let current = current_entries()?;
     let mut conflicts = find_additions(conn, version)?.unwrap_or_default();
