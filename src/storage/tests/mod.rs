@@ -1,5 +1,6 @@
 //! Tests of the store through its port, on a real directory.
 
+mod additions;
 mod backup;
 mod changes;
 mod damage;
@@ -15,6 +16,7 @@ mod restore;
 mod result_log;
 mod scan;
 mod space;
+mod suspect_slots;
 pub(crate) mod system;
 mod tree;
 

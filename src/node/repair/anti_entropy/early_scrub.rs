@@ -137,6 +137,7 @@ impl AntiEntropy {
         let first_slot = self.next_slot_to_search.load(Ordering::Relaxed);
         let mut throttle = BackgroundThrottle::new(&self.parts.served);
 
+        let mut damaged_slots = Vec::new();
         for offset in 0..=u8::MAX {
             let slot = Slot(first_slot.wrapping_add(offset));
             if is_large && Instant::now() >= deadline {
@@ -145,7 +146,7 @@ impl AntiEntropy {
                     "checked {offset} of {} slots for damaged rows; the next repair continues there",
                     Slot::COUNT
                 ));
-                return;
+                break;
             }
 
             // A replica that is being rebuilt may need this node, so do not look for a bad page.
@@ -156,10 +157,13 @@ impl AntiEntropy {
             }
 
             if self.find_damage(&ring, slot).await.is_ok_and(|damage| !damage.is_empty()) {
-                self.suspect([slot]);
+                damaged_slots.push(slot);
             }
             throttle.finish_step().await;
         }
+
+        // Any earlier, the background loop would restore the rows before the repair can count them.
+        self.suspect(damaged_slots);
     }
 
     /// Restores the damaged rows of a slot, and returns their number. The slot stays suspect if a
