@@ -54,7 +54,7 @@ pub trait HashTreeStore: Send + Sync {
     /// turn out to be wrong.
     fn recompute_hashes(&self, slot: Slot);
 
-    /// Returns the slots in which the store has met a damaged row since the last call. This excludes
+    /// Returns the slots in which the store has met a damaged row since the last call, except for
     /// the damage that [`Self::leaf_contents`] returns to its caller.
     fn take_suspect_slots(&self) -> SlotSet {
         SlotSet::NONE

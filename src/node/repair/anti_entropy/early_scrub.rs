@@ -143,7 +143,7 @@ impl AntiEntropy {
             if is_large && Instant::now() >= deadline {
                 self.next_slot_to_search.store(slot.0, Ordering::Relaxed);
                 self.record_event(format!(
-                    "checked {offset} of {} slots for damaged rows; the next repair continues there",
+                    "checked {offset} of {} slots for damaged rows; the next repair resumes there",
                     Slot::COUNT
                 ));
                 break;
