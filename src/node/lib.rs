@@ -212,10 +212,15 @@ impl Node {
         }
         self.rollback.check_disk_at_startup().await?;
         self.bootstrap.run(mode).await?;
+        if self.parts.store.database_problem().is_some() {
+            // The members have admitted this instance, so the next start gives it a real database.
+            self.rollback.restart().await;
+        }
         self.gossip.start();
 
         // Find out whether our clock is wrong before any write is given a timestamp.
         join(self.parts.clock.wait_for_peer_sample(), self.coordinator.measure_peers()).await;
+        self.consensus.record_accepted_loss().await?;
 
         if self.parts.routing.is_rebuilding() {
             self.record_event(
@@ -290,7 +295,8 @@ impl Node {
         self.was_joining_or_leaving.load(Ordering::Relaxed)
     }
 
-    /// Resolves when the node must restart because its disk was reset to an older state.
+    /// Resolves when the node must restart to recover from a disk rollback or an unusable
+    /// database.
     pub async fn wait_until_restart_required(&self) {
         self.rollback.wait_for_restart().await;
     }

@@ -63,7 +63,9 @@ pub use database::files::sync_directory;
 pub use database::open_error::OpenError;
 pub use engine::{BatchTime, Engine, Mutation, MutationOutcome, to_mutation};
 pub use startup::Options;
-pub use startup::data_dir::{DatabaseProblem, forget_cluster, read_identity};
+pub use startup::data_dir::{
+    DatabaseProblem, accept_loss, find_problem, forget_cluster, pending_problem, read_identity,
+};
 pub use store::SqliteStore;
 
 /// Every metric that this crate records, grouped by the module that defines it.

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use a3_types::Degradation;
+use a3_types::{Degradation, NodeNum};
 use clap::Args;
 use tokio::time::{Instant, sleep};
 
@@ -209,6 +209,9 @@ fn advice_lines(health: &HealthBody, dead_zones: &[&str], is_dev_fault: bool) ->
     for node in &health.members_not_ready {
         lines.push(format!("to do: wait for {node}; a3 status shows why it is not ready"));
     }
+    if health.members_not_ready.len() > 1 {
+        lines.push("to do: if they wait for each other's slots, run a3 recover instead".to_owned());
+    }
 
     if is_dev_fault {
         lines.push("to do: clear all faults with a3 dev heal".to_owned());
@@ -241,9 +244,13 @@ fn describe_causes(health: &HealthBody, dead_zones: &[&str]) -> Vec<String> {
 /// Returns advice on what to do about the members that are down. Nodes up to release 0.4.0 do not
 /// recommend a command in `if_lost`, so the advice then depends on how many members are down.
 fn advice_for_down_members(health: &HealthBody) -> Option<String> {
+    // Without --host, the command would contact n1.
+    let is_first_down = health.members_down.contains(&NodeNum(1).into());
+    let recover = if is_first_down { "a3 recover --host SURVIVOR" } else { "a3 recover" };
+
     let if_lost = match (&health.members_down[..], health.if_lost.as_deref()) {
         ([], _) => return None,
-        ([_], Some("recover")) => "If its disk is lost: a3 recover".to_owned(),
+        ([_], Some("recover")) => format!("If its disk is lost: {recover}"),
         ([node], Some("replace")) => format!("If its disk is lost: a3 replace {node}"),
         ([node], _) => {
             format!(
@@ -253,7 +260,7 @@ fn advice_for_down_members(health: &HealthBody) -> Option<String> {
         (_, Some("replace")) => {
             "If their disks are lost: run a3 replace for each of them".to_owned()
         }
-        _ => "If their disks are lost: a3 recover".to_owned(),
+        _ => format!("If their disks are lost: {recover}"),
     };
 
     Some(format!("to do: start {} again. {if_lost}", health.members_down.join(", ")))
@@ -261,8 +268,6 @@ fn advice_for_down_members(health: &HealthBody) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use a3_types::NodeNum;
-
     use super::*;
 
     fn health(status: &str, at_quorum: usize, unavailable: usize, down: &[u16]) -> HealthBody {
@@ -305,6 +310,9 @@ mod tests {
 
         let text = summary(&health("degraded", 256, 0, &[2, 3]), &["b"], false);
         assert!(text.starts_with("degraded: all of zone b is down; n2, n3 are down"), "{text}");
+
+        let text = summary(&health("unavailable", 0, 86, &[1, 2]), &[], false);
+        assert!(text.ends_with("a3 recover --host SURVIVOR"), "{text}");
 
         let nothing = summary(&health("unavailable", 0, 256, &[2, 3]), &[], false);
         assert!(!nothing.contains("works: "), "{nothing}");

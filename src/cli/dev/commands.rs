@@ -550,7 +550,7 @@ async fn wait_ready(dir: &Path, row: &DevNodeRow) -> Result<(), CliError> {
         let Err(error) = check_ready(&client, &host, Duration::from_secs(1)).await else {
             return Ok(());
         };
-        deadline.extend_for_replacement(node, &error);
+        deadline.note_failure(node, &error);
 
         let current = fetch_row(dir, node).await?;
         if current.pid != row.pid {

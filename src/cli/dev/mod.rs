@@ -17,6 +17,7 @@ mod running;
 mod secure;
 mod session;
 mod steps;
+mod stranded;
 mod timeline;
 mod wait;
 mod welcome;
@@ -209,6 +210,7 @@ impl Dev {
             .map_err(|e| CliError::Failed(format!("cannot install signal handlers: {e}")))?;
         let control = ControlListener::listen(dir).await?;
         let security = DevSecurity::prepare(dir, self.secure)?;
+        cluster.check_original_stopped().await?;
         let marker = self.create_marker(&cluster);
 
         if !has_parent {
@@ -291,7 +293,7 @@ impl Dev {
         workspace: &DevWorkspace<'_>,
     ) -> Result<(), CliError> {
         let started_at = Instant::now();
-        wait_ready(running.get_mut(), self.spawned_by_wrapper || self.load).await?;
+        wait_ready(running.get_mut(), workspace.dir, self.spawned_by_wrapper || self.load).await?;
         if self.load {
             running.get_mut().start_load(PaceOverrides::default());
             while running.get_mut().state().is_planning_load() {
@@ -341,8 +343,13 @@ async fn print_welcome(
 /// others, so that a fault can be injected immediately afterward.
 ///
 /// # Errors
-/// Fails if a node exits or is not ready in time. The error includes the tail of its log.
-async fn wait_ready(running: &mut RunningCluster, require_connected: bool) -> Result<(), CliError> {
+/// Fails if a node exits or is not ready in time, with the tail of its log. Also fails if too few
+/// nodes have a usable database.
+async fn wait_ready(
+    running: &mut RunningCluster,
+    dir: &Path,
+    require_connected: bool,
+) -> Result<(), CliError> {
     let client = Client::new();
     let mut deadline = WaitDeadline::after(READY_TIMEOUT);
     let nodes: Vec<DevNodePlan> =
@@ -352,7 +359,7 @@ async fn wait_ready(running: &mut RunningCluster, require_connected: bool) -> Re
         peers.extend(nodes.iter().map(|node| node.number));
     }
 
-    for node in nodes {
+    for node in &nodes {
         loop {
             running.cluster.check_started()?;
             if running.cluster.has_left(node.number) {
@@ -366,7 +373,8 @@ async fn wait_ready(running: &mut RunningCluster, require_connected: bool) -> Re
                 break;
             };
 
-            deadline.extend_for_replacement(node.number, &error);
+            stranded::check_majority_intact(&client, dir, &nodes).await?;
+            deadline.note_failure(node.number, &error);
             if deadline.has_passed() {
                 let message = format!(
                     "{} is not ready after {} s: {error}",

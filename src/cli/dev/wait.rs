@@ -25,33 +25,49 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 const REPLACEMENT_STATUS: &str = "waits for the place of another instance";
 /// How long a node that has lost its data may take to replace its previous instance and rebuild.
 const REPLACEMENT_TIMEOUT: Duration = Duration::from_secs(600);
+/// How long a wait stays silent before it says why a node is not ready.
+const SILENT_PERIOD: Duration = Duration::from_secs(5);
 
 /// The time limit for a wait, which is extended if a node turns out to have lost its data.
 pub(super) struct WaitDeadline {
     started_at: Instant,
     pub(super) timeout: Duration,
+    has_explained: bool,
 }
 
 impl WaitDeadline {
     pub(super) fn after(timeout: Duration) -> Self {
-        Self { started_at: Instant::now(), timeout }
+        Self { started_at: Instant::now(), timeout, has_explained: false }
     }
 
     pub(super) fn has_passed(&self) -> bool {
         self.started_at.elapsed() >= self.timeout
     }
 
+    /// Tells the user once why a node is still not ready, because it may need their help.
+    pub(super) fn note_failure(&mut self, node: u16, error: &CliError) {
+        self.extend_for_replacement(node, error);
+
+        let has_reason = matches!(error, CliError::Refused(_));
+        if has_reason && !self.has_explained && self.started_at.elapsed() >= SILENT_PERIOD {
+            self.has_explained = true;
+            output::print_note(&format!("still waiting for n{node}: {error}"));
+        }
+    }
+
     /// Allows more time, and tells the user why, if `error` shows that the node is waiting to
     /// replace its previous instance.
-    pub(super) fn extend_for_replacement(&mut self, node: u16, error: &CliError) {
+    fn extend_for_replacement(&mut self, node: u16, error: &CliError) {
         if self.timeout >= REPLACEMENT_TIMEOUT || !error.to_string().contains(REPLACEMENT_STATUS) {
             return;
         }
 
         self.timeout = REPLACEMENT_TIMEOUT;
+        self.has_explained = true;
         output::print_note(&format!(
             "n{node} has lost its data. Once the previous n{node} has been down for {} s, the new \
-             one will take its place and fetch its keys from the other nodes",
+             one will take its place and fetch its keys from the other nodes. That needs a \
+             majority of intact nodes; without one, put the data back or start over",
             DEAD_MEMBER_TIMEOUT.as_secs()
         ));
     }
@@ -122,7 +138,7 @@ impl WaitCondition {
                         passed.insert((row.node, subject));
                     }
                     Err(error) => {
-                        deadline.extend_for_replacement(row.node, &error);
+                        deadline.note_failure(row.node, &error);
                         failure = Some(format!("n{}: {error}", row.node));
                     }
                 }

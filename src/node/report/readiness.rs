@@ -54,6 +54,8 @@ impl Node {
 
         let detail = if has_joined {
             format!("epoch {}", self.parts.routing.epoch())
+        } else if has_topology && self.parts.store.has_unrecorded_loss() {
+            "is waiting for a majority of the members to record its loss of data".into()
         } else if has_topology {
             let rebuild_status = self.slot_transfer.rebuild_status();
             rebuild_status

@@ -22,6 +22,28 @@ pub trait NodeStateStore: Send + Sync {
     /// node number and instance ID must not change.
     fn update_identity(&self, update: IdentityUpdate) -> StoreFuture<()>;
 
+    /// Explains why the node's database is unusable, if it is. This store is then a scratch store,
+    /// which serves only to ask the members for admission as a new instance, and saves no topology.
+    fn database_problem(&self) -> Option<String> {
+        None
+    }
+
+    /// Durably records that the members have admitted the instance of a scratch store. The next
+    /// start then sets the unusable database aside.
+    fn record_admission(&self) -> StoreFuture<()> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+
+    /// Whether an operator has accepted a loss of writes that the topology does not record yet.
+    fn has_unrecorded_loss(&self) -> bool {
+        false
+    }
+
+    /// Durably notes that the topology records the accepted loss.
+    fn mark_loss_recorded(&self) -> StoreFuture<()> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+
     /// Returns the committed topology.
     fn topology(&self) -> StoreFuture<Option<Topology>>;
 

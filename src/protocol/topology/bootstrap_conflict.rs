@@ -20,7 +20,8 @@ pub enum BootstrapConflict {
     /// Another instance has replaced the one in this data directory.
     #[error(
         "cluster {cluster} has {node} as instance {listed} at {there}, but this data directory \
-         belongs to instance {mine}; start {node} with the data directory of instance {listed}"
+         belongs to instance {mine}; start {node} with the data directory of instance {listed}, \
+         or with an empty one if that is lost"
     )]
     Replaced {
         cluster: ClusterId,
@@ -38,8 +39,8 @@ pub enum BootstrapConflict {
     #[error(
         "{node} (instance {mine}) is not a member of cluster {cluster} anymore: it left, its join \
          was aborted, or a3 recover removed it. In epoch {epoch} the members are {members}. Its \
-         a3.db may hold the only copies of some keys, which you can read with a3 export --backup. \
-         To join again, move its data directory aside, or set REJOIN=true"
+         a3.db and any a3.db.damaged-* may hold the only copies of some keys, which you can read \
+         with a3 export --backup. To join again, move its data directory aside, or set REJOIN=true"
     )]
     Removed { cluster: ClusterId, node: NodeNum, mine: InstanceId, epoch: Epoch, members: String },
     /// The node must ask to join first.

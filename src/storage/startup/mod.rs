@@ -18,12 +18,12 @@ use rusqlite::{Connection, ErrorCode};
 use rustix::fs::{FlockOperation, fcntl_lock};
 
 use super::database::connection::{self, Role, SyncMode};
-use super::database::files::{is_non_empty, is_out_of_space, sync_directory};
+use super::database::files::{is_non_empty, is_out_of_space, is_quota_exhausted, sync_directory};
 use super::database::migrations::SCHEMA_VERSION;
 use super::database::open_error::OpenError;
 use super::engine::Engine;
 use super::tables::singletons;
-use data_dir::DataDir;
+use data_dir::{DataDir, DatabaseProblem};
 
 /// The buffer size for rewriting the log.
 const REWRITE_BUFFER_BYTES: usize = 1024 * 1024;
@@ -58,8 +58,8 @@ pub(crate) struct CheckOutcome {
     pub(crate) reader_role: Role,
 }
 
-/// Opens the database, replacing it if it is damaged. Records on disk that the directory is in use,
-/// so that the next startup can detect lost writes.
+/// Opens the database, or an empty one if it is damaged. Records on disk that the directory is in
+/// use, so that the next startup can detect lost writes.
 pub(crate) fn open(
     dir: &DataDir,
     options: &Options,
@@ -74,8 +74,12 @@ pub(crate) fn open(
         .and_then(|()| open_checked(dir, options, identity.has_peers()));
     let (mut identity, (engine, checks)) = match result {
         Ok(checked) => (renewal::renewed_identity(identity, entropy), checked),
-        Err(OpenError::Damaged { reason, .. }) => {
-            let identity = dir.set_aside_damaged_database(identity, &reason, now_ms, entropy)?;
+        Err(OpenError::Damaged { mut reason, .. }) if dir.problem().is_none() => {
+            if dir.wal_path().exists() {
+                reason.push_str("; if a3.db is an older copy, move a3.db-wal away");
+            }
+            let problem = DatabaseProblem::FoundAtStartup(reason);
+            let identity = dir.start_new_instance(&identity, problem, now_ms, entropy)?;
             (identity, open_checked(dir, options, true)?)
         }
         Err(error) => return Err(error),
@@ -89,7 +93,7 @@ pub(crate) fn open(
 
     let io_error = |source| OpenError::Io { path: options.data_dir.clone(), source };
     if !is_non_empty(&dir.wal_path()).map_err(io_error)? {
-        start_log(&engine.conn, options.durability)
+        start_log(&engine.conn, &dir.database_path(), options.durability)
             .map_err(|e| OpenError::sqlite(&dir.database_path(), &e))?;
     }
     dir.record_open(&identity, SCHEMA_VERSION).map_err(io_error)?;
@@ -102,11 +106,12 @@ pub(crate) fn open(
 }
 
 /// Makes a durable no-op commit, so that the next startup can take an empty log for a lost one.
-fn start_log(conn: &Connection, durability: SyncMode) -> rusqlite::Result<()> {
+fn start_log(conn: &Connection, database: &Path, durability: SyncMode) -> rusqlite::Result<()> {
     connection::set_synchronous(conn, SyncMode::Full)?;
     match conn.pragma_update(None, "user_version", SCHEMA_VERSION) {
         // A node with a full disk must still start, because it can serve reads.
         Err(error) if error.sqlite_error_code() == Some(ErrorCode::DiskFull) => {}
+        Err(error) if is_quota_exhausted(&error, database) => {}
         result => result?,
     }
     connection::set_synchronous(conn, durability)

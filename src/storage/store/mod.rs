@@ -30,7 +30,7 @@ use super::index::recount;
 use super::index::result_log::{self, ResultLog};
 use super::pool::{PoolThread, ReadPool};
 use super::reader::{ReadQueue, ReaderThread};
-use super::startup::data_dir::DataDir;
+use super::startup::data_dir::{DataDir, DatabaseProblem};
 use super::startup::{self, Options, page_check};
 use super::status::StoreStatus;
 use super::tables::floors::FloorTable;
@@ -63,6 +63,8 @@ pub struct SqliteStore {
     identity: Arc<Mutex<Identity>>,
     checkpointer: Arc<Checkpointer>,
     backups: Arc<Backups>,
+    /// What is wrong with the real database, if this is a scratch store.
+    problem: Option<DatabaseProblem>,
     threads: Mutex<Option<Threads>>,
 }
 
@@ -94,8 +96,9 @@ impl SqliteStore {
         entropy: &dyn Entropy,
     ) -> Result<Arc<Self>, OpenError> {
         let dir = Arc::new(DataDir::open(&options.data_dir)?);
-        let database = dir.database_path();
         let (identity, engine, pages) = startup::open(&dir, &options, clock.wall_ms(), entropy)?;
+        // Startup may have switched to a scratch database.
+        let database = dir.database_path();
         let mut engine = engine
             .with_cache(options.cache_bytes_max)
             .with_result_log(options.memory.result_index_bytes / result_log::ENTRY_BYTES);
@@ -149,6 +152,7 @@ impl SqliteStore {
             identity: Arc::new(Mutex::new(identity)),
             checkpointer: Arc::new(checkpointer),
             backups: Arc::default(),
+            problem: dir.problem().cloned(),
             threads: Mutex::new(None),
         };
 

@@ -5,6 +5,7 @@
 //!
 //! Invariant: the plan is shown before a change starts, and on a terminal the user must confirm it.
 
+mod accept_loss;
 mod change;
 mod plan;
 mod recover;

@@ -1,8 +1,10 @@
 //! `a3 recover`: lets the surviving members continue without those that are permanently lost.
 //!
 //! Invariant: the command first shows which writes may be lost, and proceeds only after the user
-//! has confirmed, either on a terminal or with `--yes`.
+//! has confirmed, either on a terminal or with `--yes`. For `--accept-loss`, the flag itself is
+//! the confirmation.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
@@ -10,6 +12,7 @@ use hyper::Method;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
+use super::accept_loss;
 use crate::cli::CliError;
 use crate::cli::client::{Client, Host, HostArgs, block_on};
 use crate::cli::output::{self, Output, ask_yes_no, from_json};
@@ -35,6 +38,11 @@ pub(in crate::cli) struct Recover {
     /// Do not ask for confirmation.
     #[arg(short, long)]
     yes: bool,
+    /// Keep all members instead, and let the nodes in these data directories continue with
+    /// databases that may lack acknowledged writes, for example after a3.db-wal was deleted. Takes
+    /// effect at their next start.
+    #[arg(long, value_name = "DATA_DIR", num_args = 1..)]
+    accept_loss: Vec<PathBuf>,
     #[command(flatten)]
     target: HostArgs,
     #[command(flatten)]
@@ -43,6 +51,10 @@ pub(in crate::cli) struct Recover {
 
 impl Recover {
     pub(in crate::cli) fn run(self) -> Result<(), CliError> {
+        if !self.accept_loss.is_empty() {
+            return accept_loss::run(&self.accept_loss, self.output);
+        }
+
         block_on(async {
             let client = Client::new();
             let host = &self.target.host;

@@ -1,6 +1,6 @@
 //! Joins an existing cluster, either as a new member or by replacing the one with the same number.
 //!
-//! A node whose database was quarantined can replace its previous instance right away, because its
+//! A node whose database is unusable can replace its previous instance right away, because its
 //! data directory identifies that instance. A node with an empty directory must wait until the old
 //! instance has been down for a while. Either way, the new instance is marked as rebuilding on disk
 //! before it saves a topology in which it is a member, so that its incomplete data is never
@@ -89,14 +89,16 @@ impl Rejections {
 }
 
 impl Bootstrap {
-    /// Replaces the instance that used to own this data directory. That instance cannot be running
-    /// anymore, so we keep asking until the members agree.
+    /// Replaces the instance that used to own this data directory, and keeps asking until the
+    /// members agree. On a scratch store, this only records the admission.
     ///
-    /// There are two exceptions. If the directory was restored from a backup, the old instance may
-    /// be alive, and then this node stops. It also stops if it was removed from the cluster.
+    /// # Errors
+    /// Fails if this node was removed from the cluster, or if the old instance is alive because the
+    /// directory is a copy or a restored backup.
     pub(super) async fn rejoin(&self, cluster: ClusterId) -> Result<(), BootstrapError> {
         let mut last_logged = String::new();
         let mut removed_since = None;
+        let problem = self.parts.store.database_problem();
 
         loop {
             let reply = self.request_membership(cluster, JoinMode::Any).await?;
@@ -105,19 +107,19 @@ impl Bootstrap {
             }
 
             let reason = match reply {
+                JoinReply::Admitted(_) if problem.is_some() => {
+                    return Ok(self.parts.store.record_admission().await?);
+                }
                 JoinReply::Admitted(topology) => return self.commit(topology).await,
-                // We were restored from a backup. If we kept waiting, we would replace the live
-                // member as soon as it is stopped for a minute.
-                JoinReply::NumberInUse(reason)
-                    if self.parts.store.identity().succeeds.is_empty() =>
-                {
+                // If we kept waiting, we would replace the live member as soon as it is stopped.
+                JoinReply::NumberInUse(reason) => {
                     return Err(BootstrapConflict::Lives {
                         node: self.own_announcement.node,
                         why: reason,
                     }
                     .into());
                 }
-                JoinReply::NumberInUse(reason) | JoinReply::Undecided(reason) => reason,
+                JoinReply::Undecided(reason) => reason,
                 JoinReply::Removed(topology) => {
                     let since = removed_since.get_or_insert_with(Instant::now);
                     if since.elapsed() >= REMOVAL_CONFIRMATION_DELAY {
@@ -127,6 +129,7 @@ impl Bootstrap {
                 }
             };
 
+            let reason = format!("{reason}. {}", rejoin_advice(problem.as_deref()));
             if reason != last_logged {
                 log::info!(
                     "{} is waiting to rejoin the cluster: {reason}",
@@ -303,4 +306,20 @@ impl Bootstrap {
         }
         rejections.into_reply()
     }
+}
+
+/// Names the ways out for a new instance, in case too few members are left to admit it.
+fn rejoin_advice(database_problem: Option<&str>) -> String {
+    let Some(problem) = database_problem else {
+        return "A majority of intact members must admit this instance. If there is none, see \
+                docs/operations/recover.md"
+            .to_owned();
+    };
+
+    format!(
+        "Its database cannot be used ({problem}), and a rebuild needs a majority of intact \
+         members. If there is none, stop all nodes and put the original files back; nothing has \
+         been moved. Or continue with the intact members (a3 recover --host MEMBER), or start \
+         over with empty data directories. a3 export --backup reads the keys of an old database"
+    )
 }

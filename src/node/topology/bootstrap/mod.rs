@@ -153,14 +153,15 @@ impl Bootstrap {
         }
     }
 
-    /// Returns once a topology is active. If the node is not a member yet, `mode` determines how it
-    /// may become one.
+    /// Returns once a topology is active, or once the instance of a scratch store is admitted. If
+    /// the node is not a member yet, `mode` determines how it may become one.
     ///
     /// # Errors
     /// Fails on a conflict that an operator has to resolve, or if the store fails.
     pub async fn run(&self, mode: JoinMode) -> Result<(), BootstrapError> {
         let identity = self.parts.store.identity();
-        self.parts.routing.set_rebuilding(identity.rebuilding);
+        let withholds_slots = identity.rebuilding || self.parts.store.has_unrecorded_loss();
+        self.parts.routing.set_rebuilding(withholds_slots);
         if let Some(topology) = self.parts.store.topology().await? {
             return self.resume(topology).await;
         }

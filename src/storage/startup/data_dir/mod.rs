@@ -9,6 +9,9 @@
 //! spare                reserves 1 MiB, and is deleted if the disk is full at startup
 //! backup.tmp           a backup in progress; the next start deletes one that a crash left
 //! restoring            a backup is being restored: no node starts until that is done
+//! successor.tmp/       a scratch directory, used while the database is unusable (`succession`)
+//! accept-loss          an operator's consent to start once with a database that lacks writes
+//! a3.db-wal.other-<ms> a log that did not belong to the database; never read, never deleted
 //! a3.db.damaged-<ms>   a database that was set aside, with its -wal; never read, never deleted
 //! a3.db.left[-<n>]     a database from before the node left its cluster; never read, never deleted
 //! ca-ids               the CAs that the node trusted when it was last ready; written by the server
@@ -18,20 +21,23 @@
 //! - The identity is replaced atomically, by renaming a synced file over the old one.
 //! - The kernel releases the lock no matter how the process exits.
 //! - A database without an identity is rejected: its records belong to an unknown instance.
-//! - An instance never starts if its database or log is lost or damaged. It would forget its
-//!   promises and its clock reservation, and issue timestamps twice. Instead, the rest is set
-//!   aside, and a *new* instance transfers the slots before it serves them
+//! - Without an operator's consent, an instance never starts if its database or log is lost or
+//!   damaged. It would forget its promises and its clock reservation, and issue timestamps twice.
+//!   Instead, a *new* instance transfers the slots before it serves them
 //!   (docs/internals/recovery.md). Without other members, the start fails.
+//! - Nothing is set aside until the members have admitted that new instance.
 //! - A log is never used with another database: it is set aside before a new database is created.
 
 mod log_link;
 mod problem;
+mod succession;
 
 use std::fs::{self, File, OpenOptions, Permissions, TryLockError};
 use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 
 use a3_ports::{Entropy, log, metrics};
 use a3_types::{Identity, InstanceId, NodeNum};
@@ -41,7 +47,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::database::files::{is_non_empty, sync_directory};
 use crate::{OpenError, disk_space};
-pub use problem::DatabaseProblem;
+pub use problem::{DatabaseProblem, accept_loss, find_problem};
+use succession::Successor;
+pub use succession::pending_problem;
 
 metrics::table! {
     pub(crate) STORE_SET_ASIDE: Counter = "a3_store_set_aside_total",
@@ -55,6 +63,8 @@ const IDENTITY_FILE: &str = "identity";
 const WAL_FILE: &str = "a3.db-wal";
 const WAL_LINK_FILE: &str = "a3.db-wal.link";
 const SHM_FILE: &str = "a3.db-shm";
+const SCRATCH_DIR: &str = "successor.tmp";
+const ACCEPT_LOSS_FILE: &str = "accept-loss";
 const ARCHIVED_DATABASE: &str = "a3.db.left";
 /// Exists while a backup is being restored into the directory.
 pub(crate) const RESTORE_MARKER_FILE: &str = "restoring";
@@ -85,6 +95,11 @@ pub(super) struct LastRun {
     /// link behind, but it also drops this field.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     has_log_link: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    successor: Option<Successor>,
+    /// Whether an operator has accepted a loss that the topology does not record yet.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    has_unrecorded_loss: bool,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -95,21 +110,40 @@ struct IdentityFile {
     last_run: LastRun,
 }
 
+impl IdentityFile {
+    fn read(dir: &Path) -> Result<Option<Self>, OpenError> {
+        let path = dir.join(IDENTITY_FILE);
+        match fs::read(&path) {
+            Ok(bytes) => serde_json::from_slice(&bytes)
+                .map(Some)
+                .map_err(|e| OpenError::Identity { path, reason: e.to_string() }),
+            Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(source) => Err(OpenError::Io { path, source }),
+        }
+    }
+
+    /// Replaces the file atomically, so an error never leaves it partially written.
+    fn write(&self, dir: &Path) -> io::Result<()> {
+        let mut text = serde_json::to_vec_pretty(self)?;
+        text.push(b'\n');
+
+        let new = dir.join("identity.new");
+        let mut file = File::create(&new)?;
+        file.write_all(&text)?;
+        file.sync_all()?;
+
+        fs::rename(&new, dir.join(IDENTITY_FILE))?;
+        sync_directory(dir)
+    }
+}
+
 /// Reads a data directory's identity file, if there is one. This is safe to call while another
 /// process is using the directory.
 ///
 /// # Errors
 /// Fails if the identity file exists but cannot be read or parsed.
 pub fn read_identity(dir: &Path) -> Result<Option<Identity>, OpenError> {
-    let path = dir.join(IDENTITY_FILE);
-    match fs::read(&path) {
-        Ok(bytes) => match serde_json::from_slice::<IdentityFile>(&bytes) {
-            Ok(file) => Ok(Some(file.identity)),
-            Err(e) => Err(OpenError::Identity { path, reason: e.to_string() }),
-        },
-        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(source) => Err(OpenError::Io { path, source }),
-    }
+    Ok(IdentityFile::read(dir)?.map(|file| file.identity))
 }
 
 /// Resets a former member's directory for use by a new node, and returns the old database's new
@@ -139,11 +173,15 @@ pub fn forget_cluster(path: &Path, entropy: &dyn Entropy) -> Result<PathBuf, Ope
 pub(crate) struct DataDir {
     path: PathBuf,
     last_run: Mutex<LastRun>,
+    /// Set if the real database is unusable. The process then works in the scratch directory.
+    problem: OnceLock<DatabaseProblem>,
     lock: File,
 }
 
 impl Drop for DataDir {
     fn drop(&mut self) {
+        // If this fails, the next start tries again.
+        let _ = self.remove_scratch_dir();
         // Unlock explicitly, because a newly forked child may still share the file descriptor.
         let _ = self.lock.unlock();
     }
@@ -183,15 +221,30 @@ impl DataDir {
         disk_space::release_spare_file(&path.join(DATABASE_FILE));
         // The PID is only informational, so a full disk must not keep the node from starting.
         let _ = lock.set_len(0).and_then(|()| writeln!(lock, "{}", std::process::id()));
-        Ok(Self { path: path.to_owned(), last_run: Mutex::default(), lock })
+        Ok(Self {
+            path: path.to_owned(),
+            last_run: Mutex::default(),
+            problem: OnceLock::new(),
+            lock,
+        })
+    }
+
+    /// Returns why this process runs on a scratch database, if it does.
+    pub(crate) fn problem(&self) -> Option<&DatabaseProblem> {
+        self.problem.get()
+    }
+
+    /// Returns the directory with the database and identity that this process uses.
+    fn active_dir(&self) -> PathBuf {
+        if self.problem().is_some() { self.path.join(SCRATCH_DIR) } else { self.path.clone() }
     }
 
     pub(crate) fn database_path(&self) -> PathBuf {
-        self.path.join(DATABASE_FILE)
+        self.active_dir().join(DATABASE_FILE)
     }
 
     pub(crate) fn wal_path(&self) -> PathBuf {
-        self.path.join(WAL_FILE)
+        self.active_dir().join(WAL_FILE)
     }
 
     pub(crate) fn backup_path(&self) -> PathBuf {
@@ -205,8 +258,8 @@ impl DataDir {
     /// Loads the node's identity and increments its generation, which increases with every start.
     ///
     /// A new instance is created if the directory is empty, or if its database is lost or damaged.
-    /// Any old database files are first renamed, with `now_ms` as a suffix. The identity is on disk
-    /// when this returns, and only then may the database be created.
+    /// Files that are set aside get `now_ms` as a suffix. The identity is on disk when this
+    /// returns, and only then may the database be created.
     pub(super) fn start_next_generation(
         &self,
         node: NodeNum,
@@ -221,39 +274,30 @@ impl DataDir {
             return Err(OpenError::Identity { path, reason: reason.to_owned() });
         }
         remove_temp_copy(&self.backup_path());
+        self.remove_scratch_dir().map_err(io_error)?;
 
-        let has_database = is_non_empty(&self.database_path()).map_err(io_error)?;
-        let file: IdentityFile = match fs::read(&path) {
-            Ok(bytes) => serde_json::from_slice(&bytes)
-                .map_err(|e| OpenError::Identity { path: path.clone(), reason: e.to_string() })?,
-            Err(e) if e.kind() == io::ErrorKind::NotFound && !has_database => {
-                IdentityFile { identity: new_identity(node, entropy), last_run: LastRun::default() }
-            }
-            Err(e) if e.kind() == io::ErrorKind::NotFound => {
-                let reason = "the identity file is missing, but a database exists; to start over, \
-                              move the whole directory aside";
-                return Err(OpenError::Identity { path, reason: reason.to_owned() });
-            }
-            Err(e) => return Err(io_error(e)),
-        };
-        if file.identity.node != node {
-            return Err(OpenError::OtherNode {
-                path: self.path.clone(),
-                found: file.identity.node,
-                wanted: node,
-            });
+        let mut file = self.load_identity_file(node, entropy)?;
+        if let Some(successor) = &file.last_run.successor
+            && successor.is_admitted
+        {
+            return self.hand_over(&file.identity, successor, now_ms).map_err(io_error);
         }
 
         let problem = problem::find(&self.path, &file).map_err(io_error)?;
+        let has_consent = self.path.join(ACCEPT_LOSS_FILE).try_exists().map_err(io_error)?;
+        file.last_run.has_unrecorded_loss |= has_consent;
         let IdentityFile { mut identity, last_run } = file;
         *self.last_run.lock() = last_run;
+
         if let Some(problem) = problem {
-            return self.set_aside_damaged_database(
-                identity,
-                &problem.to_string(),
-                now_ms,
-                entropy,
-            );
+            if !has_consent || !problem.can_accept_loss() {
+                return self.start_new_instance(&identity, problem, now_ms, entropy);
+            }
+
+            log::warn!(%problem, "starting with a database that may lack acknowledged writes");
+            if problem == DatabaseProblem::LogOfOtherRun {
+                self.set_unmatched_log_aside(now_ms).map_err(io_error)?;
+            }
         }
 
         identity.generation += 1;
@@ -261,54 +305,31 @@ impl DataDir {
         Ok(identity)
     }
 
-    /// Moves the damaged database aside, and durably creates the identity of a new instance.
-    ///
-    /// # Errors
-    /// Returns [`OpenError::DatabaseLost`] or [`OpenError::Damaged`] if no other member has the
-    /// records, in which case nothing is moved. This does not apply to a node that never joined a
-    /// cluster, since it has no records.
-    pub(super) fn set_aside_damaged_database(
+    /// Reads the identity file of `node`, or returns a new one if the directory is unused.
+    fn load_identity_file(
         &self,
-        old: Identity,
-        damage: &str,
-        now_ms: u64,
+        node: NodeNum,
         entropy: &dyn Entropy,
-    ) -> Result<Identity, OpenError> {
-        let io_error = |source| OpenError::Io { path: self.path.clone(), source };
-        let has_database = is_non_empty(&self.database_path()).map_err(io_error)?;
-        if let Some(cluster) = old.cluster
-            && !old.has_peers()
-        {
-            return Err(if has_database {
-                OpenError::Damaged { path: self.database_path(), reason: damage.to_owned() }
-            } else {
-                OpenError::DatabaseLost { path: self.database_path(), cluster }
-            });
+    ) -> Result<IdentityFile, OpenError> {
+        if let Some(file) = IdentityFile::read(&self.path)? {
+            let found = file.identity.node;
+            if found != node {
+                return Err(OpenError::OtherNode { path: self.path.clone(), found, wanted: node });
+            }
+            return Ok(file);
         }
 
-        let new_name = format!("{DATABASE_FILE}.damaged-{now_ms}");
-        self.rename(DATABASE_FILE, &new_name).map_err(io_error)?;
-        self.rename(WAL_FILE, &format!("{new_name}-wal")).map_err(io_error)?;
-        // This file is only the log's index, which SQLite can rebuild.
-        self.rename(SHM_FILE, &format!("{new_name}-shm")).map_err(io_error)?;
-        sync_directory(&self.path).map_err(io_error)?;
-
-        let identity = if old.cluster.is_some() {
-            metrics::counter(STORE_SET_ASIDE, &[]).increment(1);
-            old.successor(InstanceId(entropy.uuid()))
-        } else {
-            Identity { generation: 1, ..new_identity(old.node, entropy) }
-        };
-        log::error!(
-            database = %self.database_path().display(), kept = %new_name, damage,
-            was = %old.instance, instance = %identity.instance,
-            "the database cannot be used and was moved aside; {} continues as a new instance",
-            old.node
-        );
-
-        *self.last_run.lock() = LastRun::default();
-        self.save_identity(&identity).map_err(io_error)?;
-        Ok(identity)
+        let database = self.database_path();
+        let io_error = |source| OpenError::Io { path: database.clone(), source };
+        if is_non_empty(&database).map_err(io_error)? {
+            let reason = format!(
+                "the identity file is missing, but a database exists; put the file back, or move \
+                 the whole directory aside to start over. To read its keys: a3 export --backup {}",
+                database.display()
+            );
+            return Err(OpenError::Identity { path: self.identity_path(), reason });
+        }
+        Ok(IdentityFile { identity: new_identity(node, entropy), last_run: LastRun::default() })
     }
 
     /// Durably renames the database to the first unused `a3.db.left` name, and returns that path.
@@ -336,9 +357,9 @@ impl DataDir {
         }
     }
 
-    /// Deletes a file in the directory, if it exists.
+    /// Deletes a file in the active directory, if it exists.
     fn remove(&self, name: &str) -> io::Result<()> {
-        match fs::remove_file(self.path.join(name)) {
+        match fs::remove_file(self.active_dir().join(name)) {
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
             result => result,
         }
@@ -347,18 +368,22 @@ impl DataDir {
     /// Records in the identity file that the database is open with this schema version. From now
     /// on, the database is incomplete without its write-ahead log.
     pub(super) fn record_open(&self, identity: &Identity, schema: u32) -> io::Result<()> {
+        self.remove(ACCEPT_LOSS_FILE)?;
         self.remove(WAL_LINK_FILE)?;
+
+        let has_unrecorded_loss = self.has_unrecorded_loss();
         *self.last_run.lock() = LastRun {
             running: true,
             had_wal_content: Some(is_non_empty(&self.wal_path())?),
             schema_version: Some(schema),
             has_log_link: true,
+            has_unrecorded_loss,
             ..LastRun::default()
         };
         self.save_identity(identity)?;
 
         // Link last, so that a link never exists while the identity records a clean shutdown.
-        match fs::hard_link(self.wal_path(), self.path.join(WAL_LINK_FILE)) {
+        match fs::hard_link(self.wal_path(), self.active_dir().join(WAL_LINK_FILE)) {
             Ok(()) => sync_directory(&self.path),
             Err(error) => {
                 log::info!(
@@ -392,19 +417,19 @@ impl DataDir {
         self.save_identity(identity)
     }
 
-    /// Replaces the identity file atomically, so an error never leaves it partially written.
+    pub(crate) fn has_unrecorded_loss(&self) -> bool {
+        self.last_run.lock().has_unrecorded_loss
+    }
+
+    /// Takes effect on disk when the identity is next saved.
+    pub(crate) fn mark_loss_recorded(&self) {
+        self.last_run.lock().has_unrecorded_loss = false;
+    }
+
+    /// Replaces the identity file atomically.
     pub(crate) fn save_identity(&self, identity: &Identity) -> io::Result<()> {
-        let contents = IdentityFile { identity: identity.clone(), last_run: self.last_run() };
-        let mut text = serde_json::to_vec_pretty(&contents)?;
-        text.push(b'\n');
-
-        let new = self.path.join("identity.new");
-        let mut file = File::create(&new)?;
-        file.write_all(&text)?;
-        file.sync_all()?;
-
-        fs::rename(&new, self.identity_path())?;
-        sync_directory(&self.path)
+        let file = IdentityFile { identity: identity.clone(), last_run: self.last_run() };
+        file.write(&self.active_dir())
     }
 
     fn identity_path(&self) -> PathBuf {

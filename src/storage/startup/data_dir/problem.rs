@@ -1,13 +1,17 @@
 //! Finds the problems that are evident from a directory's files, without opening the database.
 
+use std::fs::File;
 use std::io;
 use std::path::Path;
 
 use a3_ports::log;
 use serde::{Deserialize, Serialize};
 
-use super::{DATABASE_FILE, IdentityFile, LastRun, WAL_FILE, WAL_LINK_FILE, log_link};
-use crate::database::files::is_non_empty;
+use super::{
+    ACCEPT_LOSS_FILE, DATABASE_FILE, IdentityFile, LastRun, WAL_FILE, WAL_LINK_FILE, log_link,
+};
+use crate::OpenError;
+use crate::database::files::{is_non_empty, sync_directory};
 
 /// Releases with at least this schema version always write [`LastRun::had_wal_content`].
 pub(super) const FIRST_SCHEMA_WITH_WAL_FLAG: u32 = 7;
@@ -28,6 +32,44 @@ pub enum DatabaseProblem {
     FoundWhileServing(String),
     #[error("{0}")]
     FoundAtStartup(String),
+}
+
+impl DatabaseProblem {
+    /// Whether the database may still be usable, if an operator gives up the writes that it lacks.
+    pub fn can_accept_loss(&self) -> bool {
+        matches!(self, Self::LogLost | Self::LogOfOtherRun | Self::FoundWhileServing(_))
+    }
+
+    /// Describes the problem, and how to accept the loss if that is possible.
+    pub(crate) fn explain(&self) -> String {
+        if !self.can_accept_loss() {
+            return self.to_string();
+        }
+        format!("{self}; as a last resort, a3 recover --accept-loss DATA_DIR uses it anyway")
+    }
+}
+
+/// Returns the problem that the next start would find before it opens the database. This is safe to
+/// call while a node is waiting in the directory.
+///
+/// # Errors
+/// Fails if `dir` is not a node's data directory, or cannot be read.
+pub fn find_problem(dir: &Path) -> Result<Option<DatabaseProblem>, OpenError> {
+    let path = dir.to_owned();
+    let Some(file) = IdentityFile::read(dir)? else {
+        let reason = "it has no identity file; name the directory that contains a3.db".to_owned();
+        return Err(OpenError::Identity { path, reason });
+    };
+    find(dir, &file).map_err(|source| OpenError::Io { path, source })
+}
+
+/// Allows the node to start once with a database that may lack acknowledged writes.
+///
+/// # Errors
+/// Fails if the directory cannot be written.
+pub fn accept_loss(dir: &Path) -> io::Result<()> {
+    File::create(dir.join(ACCEPT_LOSS_FILE))?;
+    sync_directory(dir)
 }
 
 /// Compares the files in `dir` with what its identity file says about the last run.

@@ -39,8 +39,9 @@ fn emptied_log_is_damage_only_if_it_had_bytes() {
     let data_dir = DataDir::open(dir.path()).unwrap();
     let killed = member(&data_dir);
     File::create(data_dir.wal_path()).unwrap();
-    let new = data_dir.start_next_generation(NodeNum(3), 0, &TestEntropy).unwrap();
+    let (data_dir, new) = replace(data_dir, 0);
     assert_ne!(new.instance, killed.instance, "the log had bytes");
+    fs::write(data_dir.database_path(), "rows").unwrap();
 
     let stopped = member(&data_dir);
     data_dir.record_close(&stopped, true, None).unwrap();
@@ -146,6 +147,19 @@ fn instance_never_starts_without_its_database() {
     );
 }
 
+/// Starts as a successor, is admitted, and restarts.
+fn replace(data_dir: DataDir, now_ms: u64) -> (DataDir, Identity) {
+    let successor = data_dir.start_next_generation(NodeNum(3), 0, &TestEntropy).unwrap();
+    data_dir.record_admission().unwrap();
+    let path = data_dir.path.clone();
+    drop(data_dir);
+
+    let data_dir = DataDir::open(&path).unwrap();
+    let restarted = data_dir.start_next_generation(NodeNum(3), now_ms, &TestEntropy).unwrap();
+    assert_eq!(restarted, successor);
+    (data_dir, successor)
+}
+
 /// Sets the directory up as a member of a larger cluster, with its database marked as open.
 fn member(data_dir: &DataDir) -> Identity {
     let identity = data_dir.start_next_generation(NodeNum(3), 0, &TestEntropy).unwrap();
@@ -191,7 +205,7 @@ fn incomplete_database_is_set_aside_for_a_new_instance() {
         let member = member(&data_dir);
         fs::remove_file(dir.path().join(lost)).unwrap();
 
-        let new = data_dir.start_next_generation(NodeNum(3), 5, &TestEntropy).unwrap();
+        let (data_dir, new) = replace(data_dir, 5);
         assert_ne!(new.instance, member.instance);
         assert_eq!(
             (new.succeeds.as_slice(), new.rebuilding, new.generation),
@@ -201,7 +215,7 @@ fn incomplete_database_is_set_aside_for_a_new_instance() {
 
         let mut names: Vec<_> =
             fs::read_dir(dir.path()).unwrap().map(|e| e.unwrap().file_name()).collect();
-        names.retain(|name| name != "lock" && name != "identity" && name != WAL_LINK_FILE);
+        names.retain(|name| name != "lock" && name != "identity");
         assert_eq!(names, kept, "{lost} was lost");
 
         // The new instance died before it had a database. The next one knows of both.
@@ -236,7 +250,7 @@ fn database_found_damaged_is_set_aside_at_the_next_start() {
     let member = member(&data_dir);
     data_dir.record_close(&member, true, Some("page 7".into())).unwrap();
 
-    let new = data_dir.start_next_generation(NodeNum(3), 9, &TestEntropy).unwrap();
+    let (data_dir, new) = replace(data_dir, 9);
     assert_ne!(new.instance, member.instance);
     assert_eq!(data_dir.last_run(), LastRun::default());
     assert_eq!(fs::read_to_string(dir.path().join("a3.db.damaged-9")).unwrap(), "rows");

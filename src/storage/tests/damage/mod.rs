@@ -3,6 +3,7 @@
 
 mod flips;
 mod logs;
+mod undo;
 
 use a3_ports::{NodeStateStore, RecordStore, Refusal, TransferStore};
 use a3_types::Identity;
@@ -56,6 +57,12 @@ fn crashed(dir: &Path) -> Identity {
 
 /// Checks that the node came back as a new instance without records, and did so only once.
 fn assert_replaced(dir: &Path, original: &Identity, scenario: &str) {
+    let scratch = open(dir);
+    assert_eq!(value_of(call(&*scratch, read("k1"))), None, "{scenario}");
+    assert!(set_aside_files(dir).is_empty(), "{scenario}: not before the admission");
+    assert_eq!(wait_for(scratch.record_admission()), Ok(()));
+    scratch.close();
+
     let store = open(dir);
     let now = store.identity();
     assert_ne!(now.instance, original.instance, "{scenario}");
