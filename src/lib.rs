@@ -52,7 +52,7 @@
 //!   drivers in `node/kv/coordinator/`, and `node/service.rs`. `http/request/parameter.rs` and
 //!   `console/keys.js` list the levels.
 //! - **A column of a record:** `types/record.rs`, `storage/tables/row.rs`, a migration in
-//!   `storage/schema/` (listed in `storage/database/migrations.rs`), and `mesh/wire/record.rs` with
+//!   `storage/schema/` (listed in `storage/database/schema.rs`), and `mesh/wire/record.rs` with
 //!   `proto/`. For exports, see `http/export_import/` and `storage/backup/export.rs`.
 //! - **A call between nodes:** `PeerRequest` in `types/messages/peer.rs`, `proto/`, `mesh/wire/`,
 //!   `mesh/calls.rs`, `mesh/server.rs`, and `handle` in `node/lib.rs`. The compiler will point out

@@ -21,7 +21,7 @@ use rusqlite::{Connection, ErrorCode};
 use super::database::batch_error::{BatchError, indicates_damage};
 use super::database::connection;
 use super::database::files::is_quota_exhausted;
-use super::database::migrations::SCHEMA_VERSION;
+use super::database::schema::SCHEMA_VERSION;
 use super::database::wal::{CheckpointMode, WalStatus, checkpoint};
 use super::disk_space::free_pages::Reclaimer;
 use super::disk_space::{Disk, DiskUsage};

@@ -32,7 +32,8 @@ use super::read_metadata;
 use super::stopped::{self, StoppedDatabase};
 use super::verify::{self, InvalidBackup};
 use crate::database::batch_error::indicates_damage_or_bad_schema;
-use crate::database::migrations::{MigrationError, SCHEMA_VERSION};
+use crate::database::migrations::MigrationError;
+use crate::database::schema::SCHEMA_VERSION;
 use crate::startup::page_check;
 
 /// Why an export stopped.

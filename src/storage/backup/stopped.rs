@@ -14,7 +14,8 @@ use rusqlite::{Connection, OpenFlags, Params, Row};
 
 use super::in_place::JOURNAL_MODE_HEADER_RANGE;
 use crate::database::connection;
-use crate::database::migrations::{MigrationError, SCHEMA_VERSION};
+use crate::database::migrations::MigrationError;
+use crate::database::schema::SCHEMA_VERSION;
 use crate::startup::data_dir::{DATABASE_FILE, LOCK_FILE};
 use crate::startup::page_check;
 use crate::tables::row::{self, LoadedRow, RECORD_COLUMN_COUNT};

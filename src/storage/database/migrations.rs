@@ -7,24 +7,7 @@
 
 use rusqlite::{Connection, TransactionBehavior};
 
-use super::schema;
-
-/// Migration `n` is at index `n - 1`.
-pub(crate) const MIGRATIONS: &[&str] = &[
-    include_str!("../schema/0001.sql"),
-    include_str!("../schema/0002.sql"),
-    include_str!("../schema/0003.sql"),
-    include_str!("../schema/0004.sql"),
-    include_str!("../schema/0005.sql"),
-    include_str!("../schema/0006.sql"),
-    include_str!("../schema/0007.sql"),
-    include_str!("../schema/0008.sql"),
-    include_str!("../schema/0009.sql"),
-    include_str!("../schema/0010.sql"),
-];
-
-/// The schema version that this release writes.
-pub(crate) const SCHEMA_VERSION: u32 = MIGRATIONS.len() as u32;
+use super::schema::{self, MIGRATIONS, SCHEMA_VERSION};
 
 /// Why a file could not be migrated. The file is unchanged.
 #[derive(Debug, thiserror::Error)]

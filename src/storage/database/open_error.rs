@@ -5,7 +5,8 @@ use std::path::{Path, PathBuf};
 
 use a3_types::{ClusterId, NodeNum};
 
-use super::migrations::{self, MigrationError};
+use super::migrations::MigrationError;
+use super::schema;
 use crate::database::batch_error::indicates_damage_or_bad_schema;
 
 /// Why a store could not be opened. The data directory is unchanged unless the error is `Io`,
@@ -29,7 +30,7 @@ pub enum OpenError {
     #[error(
         "{}: this file was written by a newer release (schema {found}, but this release only \
          supports up to {supported}); use the newer release",
-        path.display(), supported = migrations::SCHEMA_VERSION
+        path.display(), supported = schema::SCHEMA_VERSION
     )]
     NewerSchema { path: PathBuf, found: u32 },
     #[error("{}: cannot load the identity of this data directory: {reason}", path.display())]

@@ -10,7 +10,22 @@ use std::sync::OnceLock;
 use a3_ports::log;
 use rusqlite::{Connection, Row};
 
-use super::migrations::{MIGRATIONS, SCHEMA_VERSION};
+/// Migration `n` is at index `n - 1`.
+pub(crate) const MIGRATIONS: &[&str] = &[
+    include_str!("../schema/0001.sql"),
+    include_str!("../schema/0002.sql"),
+    include_str!("../schema/0003.sql"),
+    include_str!("../schema/0004.sql"),
+    include_str!("../schema/0005.sql"),
+    include_str!("../schema/0006.sql"),
+    include_str!("../schema/0007.sql"),
+    include_str!("../schema/0008.sql"),
+    include_str!("../schema/0009.sql"),
+    include_str!("../schema/0010.sql"),
+];
+
+/// The schema version that this release writes.
+pub(crate) const SCHEMA_VERSION: u32 = MIGRATIONS.len() as u32;
 
 /// Creates the table that marks a file as a backup.
 pub(crate) const CREATE_BACKUP_TABLE: &str =

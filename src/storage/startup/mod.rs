@@ -19,8 +19,8 @@ use rustix::fs::{FlockOperation, fcntl_lock};
 
 use super::database::connection::{self, Role, SyncMode};
 use super::database::files::{is_non_empty, is_out_of_space, is_quota_exhausted, sync_directory};
-use super::database::migrations::SCHEMA_VERSION;
 use super::database::open_error::OpenError;
+use super::database::schema::SCHEMA_VERSION;
 use super::engine::Engine;
 use super::tables::singletons;
 use data_dir::{DataDir, DatabaseProblem};

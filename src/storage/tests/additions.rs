@@ -4,8 +4,8 @@ use rusqlite::Connection;
 
 use super::backup::{BackupFile, backup_of, store};
 use super::*;
-use crate::database::migrations::{MIGRATIONS, SCHEMA_VERSION, migrate};
-use crate::database::schema;
+use crate::database::migrations::migrate;
+use crate::database::schema::{self, MIGRATIONS, SCHEMA_VERSION};
 
 /// Some of these edit `sqlite_schema` to imitate a build of SQLite with more features than ours.
 const ADDITIONS: &[&str] = &[

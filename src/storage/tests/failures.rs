@@ -6,7 +6,7 @@ use futures_util::FutureExt;
 
 use super::*;
 use crate::checkpoint::Checkpointer;
-use crate::database::migrations;
+use crate::database::schema;
 use crate::status::StoreStatus;
 use crate::writer::{MutationJob, MutationReplyTo, WriteQueue, WriterThread};
 
@@ -110,8 +110,7 @@ fn newer_schema_is_rejected() {
     // A newer release also records its schema here. Otherwise, the mismatch would count as damage.
     let identity = dir.path().join("identity");
     let text = std::fs::read_to_string(&identity).unwrap();
-    let newer =
-        text.replace(&format!("\"schema\": {}", migrations::SCHEMA_VERSION), "\"schema\": 999");
+    let newer = text.replace(&format!("\"schema\": {}", schema::SCHEMA_VERSION), "\"schema\": 999");
     assert_ne!(text, newer);
     std::fs::write(&identity, newer).unwrap();
 
