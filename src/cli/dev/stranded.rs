@@ -70,6 +70,17 @@ fn explain(dir: &Path, nodes: &[u16], waiting: &[WaitingNode]) -> String {
 
     lines.push("No file was moved or deleted. Do one of these, and start again:".to_owned());
     lines.push("  - Undo the change: put the original files back.".to_owned());
+    let is_log_kept = |node: &WaitingNode| {
+        node.problem == DatabaseProblem::LogLost
+            && has_content(&node.data_dir.join("a3.db-wal.link"))
+    };
+    if waiting.iter().any(is_log_kept) {
+        lines.push(
+            "    If you deleted a3.db-wal and have not changed a3.db since: \
+             cp a3.db-wal.link a3.db-wal"
+                .to_owned(),
+        );
+    }
 
     let incomplete: Vec<String> = waiting
         .iter()
@@ -84,13 +95,22 @@ fn explain(dir: &Path, nodes: &[u16], waiting: &[WaitingNode]) -> String {
     lines.push("  - Start over with an empty --dir.".to_owned());
     let mut databases: Vec<PathBuf> =
         nodes.iter().map(|number| node_data_dir(dir, *number).join("a3.db")).collect();
-    databases.retain(|database| database.metadata().is_ok_and(|file| file.len() > 0));
+    databases.retain(|database| has_content(database));
     if !databases.is_empty() {
         lines.push("    To copy the remaining keys into the new cluster once it is up:".to_owned());
+    }
+    for node in waiting.iter().filter(|node| node.problem == DatabaseProblem::LogOfOtherRun) {
+        // The export would apply this log to a database that it does not belong to.
+        let log = quoted_path(&node.data_dir.join("a3.db-wal"));
+        lines.push(format!("      mv {log} {log}.other"));
     }
     for database in databases {
         lines.push(format!("      a3 export --backup {} | a3 import -", quoted_path(&database)));
     }
 
     lines.join("\n")
+}
+
+fn has_content(file: &Path) -> bool {
+    file.metadata().is_ok_and(|metadata| metadata.len() > 0)
 }

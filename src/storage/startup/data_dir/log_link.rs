@@ -19,9 +19,6 @@ use crate::database::connection::PAGE_BYTES;
 
 const LOG_HEADER_BYTES: usize = 32;
 const FRAME_HEADER_BYTES: usize = 24;
-/// Page 1 holds only the file header and the root of the schema. It is not compared, because it
-/// changes if someone adds a view or a table after the merge.
-const FIRST_DATA_PAGE: u32 = 2;
 
 /// Returns a log's header, or `None` if it cannot be read. The header contains a random salt, so it
 /// identifies a log even after the directory has been copied.
@@ -37,11 +34,17 @@ pub(super) fn read_header(log: &Path) -> Option<[u8; LOG_HEADER_BYTES]> {
 /// # Errors
 /// Fails if a file cannot be read, or the database is too short.
 pub(super) fn is_merged(log: &Path, database: &Path) -> io::Result<bool> {
-    let pages = committed_pages(File::open(log)?)?;
+    let mut pages = committed_pages(File::open(log)?)?;
     let database = File::open(database)?;
 
+    // Page 1 holds only the file header and the root of the schema, so it changes if someone adds a
+    // view after the merge. Compare it only if there is no better evidence.
+    if pages.len() > 1 {
+        pages.remove(&1);
+    }
+
     let mut page = [0; PAGE_BYTES as usize];
-    for (number, hash) in pages.range(FIRST_DATA_PAGE..) {
+    for (number, hash) in &pages {
         database.read_exact_at(&mut page, u64::from(number - 1) * PAGE_BYTES)?;
         if xxh3_128(&page) != *hash {
             return Ok(false);
@@ -89,7 +92,7 @@ fn committed_pages(mut log: File) -> io::Result<BTreeMap<u32, u128>> {
     }
 
     // A vacuum may have shrunk the database.
-    committed.retain(|number, _| *number <= database_pages);
+    committed.retain(|number, _| (1..=database_pages).contains(number));
     Ok(committed)
 }
 

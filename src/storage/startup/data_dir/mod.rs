@@ -11,7 +11,7 @@
 //! restoring            a backup is being restored: no node starts until that is done
 //! successor.tmp/       a scratch directory, used while the database is unusable (`succession`)
 //! accept-loss          an operator's consent to start once with a database that lacks writes
-//! a3.db-wal.other-<ms> a log that did not belong to the database; never read, never deleted
+//! a3.db-wal.other-<ms> a log that was not applied to the database; never read, never deleted
 //! a3.db.damaged-<ms>   a database that was set aside, with its -wal; never read, never deleted
 //! a3.db.left[-<n>]     a database from before the node left its cluster; never read, never deleted
 //! ca-ids               the CAs that the node trusted when it was last ready; written by the server
@@ -276,7 +276,7 @@ impl DataDir {
         remove_temp_copy(&self.backup_path());
         self.remove_scratch_dir().map_err(io_error)?;
 
-        let mut file = self.load_identity_file(node, entropy)?;
+        let file = self.load_identity_file(node, entropy)?;
         if let Some(successor) = &file.last_run.successor
             && successor.is_admitted
         {
@@ -285,7 +285,6 @@ impl DataDir {
 
         let problem = problem::find(&self.path, &file).map_err(io_error)?;
         let has_consent = self.path.join(ACCEPT_LOSS_FILE).try_exists().map_err(io_error)?;
-        file.last_run.has_unrecorded_loss |= has_consent;
         let IdentityFile { mut identity, last_run } = file;
         *self.last_run.lock() = last_run;
 
@@ -295,9 +294,9 @@ impl DataDir {
             }
 
             log::warn!(%problem, "starting with a database that may lack acknowledged writes");
-            if problem == DatabaseProblem::LogOfOtherRun {
-                self.set_unmatched_log_aside(now_ms).map_err(io_error)?;
-            }
+            self.last_run.lock().has_unrecorded_loss = true;
+            self.save_identity(&identity).map_err(io_error)?;
+            self.keep_unused_log(&problem, now_ms).map_err(io_error)?;
         }
 
         identity.generation += 1;

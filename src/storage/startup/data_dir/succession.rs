@@ -53,6 +53,8 @@ impl DataDir {
         entropy: &dyn Entropy,
     ) -> Result<Identity, OpenError> {
         let io_error = |source| OpenError::Io { path: self.path.clone(), source };
+        // A consent that did not help must not cover a later loss.
+        self.remove(ACCEPT_LOSS_FILE).map_err(io_error)?;
         if old.has_peers() {
             return self.start_in_scratch_dir(old, problem, entropy).map_err(io_error);
         }
@@ -126,9 +128,7 @@ impl DataDir {
     ) -> io::Result<Identity> {
         let new_name = format!("{DATABASE_FILE}.damaged-{now_ms}");
         self.rename(DATABASE_FILE, &new_name)?;
-        if *problem == DatabaseProblem::LogOfOtherRun {
-            self.set_unmatched_log_aside(now_ms)?;
-        }
+        self.keep_unused_log(problem, now_ms)?;
         self.rename(WAL_FILE, &format!("{new_name}-wal"))?;
         // This file is only the log's index, which SQLite can rebuild.
         self.rename(SHM_FILE, &format!("{new_name}-shm"))?;
@@ -148,9 +148,14 @@ impl DataDir {
         Ok(new)
     }
 
-    /// Gives the log a name under which SQLite will not apply it to any database.
-    pub(super) fn set_unmatched_log_aside(&self, now_ms: u64) -> io::Result<()> {
-        self.rename(WAL_FILE, &format!("{WAL_FILE}.other-{now_ms}"))
+    /// Keeps a log whose writes are being given up, under a name that SQLite ignores.
+    pub(super) fn keep_unused_log(&self, problem: &DatabaseProblem, now_ms: u64) -> io::Result<()> {
+        let log = match problem {
+            DatabaseProblem::LogOfOtherRun => WAL_FILE,
+            DatabaseProblem::LogLost => WAL_LINK_FILE,
+            _ => return Ok(()),
+        };
+        self.rename(log, &format!("{WAL_FILE}.other-{now_ms}"))
     }
 
     pub(super) fn remove_scratch_dir(&self) -> io::Result<()> {

@@ -197,8 +197,10 @@ fn log_deleted_by_an_older_release_is_not_damage() {
 
 #[test]
 fn incomplete_database_is_set_aside_for_a_new_instance() {
-    let losses: [(&str, &[&str]); 2] =
-        [(DATABASE_FILE, &["a3.db.damaged-5-wal"]), (WAL_FILE, &["a3.db.damaged-5"])];
+    let losses: [(&str, &[&str]); 2] = [
+        (DATABASE_FILE, &["a3.db.damaged-5-wal"]),
+        (WAL_FILE, &["a3.db-wal.other-5", "a3.db.damaged-5"]),
+    ];
     for (lost, kept) in losses {
         let dir = tempfile::tempdir().unwrap();
         let data_dir = DataDir::open(dir.path()).unwrap();
@@ -216,6 +218,7 @@ fn incomplete_database_is_set_aside_for_a_new_instance() {
         let mut names: Vec<_> =
             fs::read_dir(dir.path()).unwrap().map(|e| e.unwrap().file_name()).collect();
         names.retain(|name| name != "lock" && name != "identity");
+        names.sort();
         assert_eq!(names, kept, "{lost} was lost");
 
         // The new instance died before it had a database. The next one knows of both.

@@ -24,6 +24,19 @@ fn instance_resumes_when_its_file_is_put_back() {
 }
 
 #[test]
+fn deleted_log_can_be_copied_back_from_its_link() {
+    let dir = tempfile::tempdir().unwrap();
+    let original = crash_before_checkpoint(dir.path());
+    let log = dir.path().join("a3.db-wal");
+    fs::remove_file(&log).unwrap();
+
+    assert!(open(dir.path()).database_problem().is_some());
+    fs::copy(dir.path().join("a3.db-wal.link"), log).unwrap();
+
+    assert_intact(dir.path(), &original);
+}
+
+#[test]
 fn log_survives_a_start_with_a_damaged_database() {
     let dir = tempfile::tempdir().unwrap();
     let original = crash_before_checkpoint(dir.path());
