@@ -69,7 +69,7 @@ fn explain(dir: &Path, nodes: &[u16], waiting: &[WaitingNode]) -> String {
     }
 
     lines.push("No file was moved or deleted. Do one of these, and start again:".to_owned());
-    lines.push("  - Undo the change: put the original files back.".to_owned());
+    lines.push("  - Undo the change, or put the original files back.".to_owned());
     let is_log_kept = |node: &WaitingNode| {
         node.problem == DatabaseProblem::LogLost
             && has_content(&node.data_dir.join("a3.db-wal.link"))

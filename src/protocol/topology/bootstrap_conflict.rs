@@ -72,7 +72,7 @@ pub enum BootstrapConflict {
     Foreign { mine: ClusterId, theirs: ClusterId, there: String },
     #[error(
         "this data directory belongs to cluster {cluster}, but its database is missing; put the \
-         database back before starting the node"
+         database back, together with any a3.db-wal, or start over with an empty directory"
     )]
     DatabaseLost { cluster: ClusterId },
     /// The cluster needs more nodes, but no seeds are configured.

@@ -89,6 +89,18 @@ mod tests {
     }
 
     #[test]
+    fn schema_is_intact_again_after_a_rename_is_undone() {
+        let mut conn = Connection::open_in_memory().unwrap();
+        migrate(&mut conn).unwrap();
+
+        conn.execute_batch("ALTER TABLE records RENAME TO other").unwrap();
+        assert!(!schema::is_intact(&conn).unwrap());
+
+        conn.execute_batch("ALTER TABLE other RENAME TO records").unwrap();
+        assert!(schema::is_intact(&conn).unwrap());
+    }
+
+    #[test]
     fn newer_schema_is_rejected_without_changes() {
         let mut conn = Connection::open_in_memory().unwrap();
         conn.pragma_update(None, "user_version", SCHEMA_VERSION + 1).unwrap();

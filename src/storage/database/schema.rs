@@ -48,9 +48,11 @@ impl SchemaEntry {
             Ok(String::from_utf8_lossy(bytes).into_owned())
         };
 
-        // Line endings depend on the checkout from which the binary was built.
-        let sql = text(3)?.replace('\r', "");
-        Ok(Self { kind: text(0)?, name: text(1)?, table: text(2)?, sql })
+        // Line endings depend on the checkout from which the binary was built, and SQLite quotes
+        // the name of a table that was renamed and then renamed back.
+        let table = text(2)?;
+        let sql = text(3)?.replace('\r', "").replace(&format!("\"{table}\""), &table);
+        Ok(Self { kind: text(0)?, name: text(1)?, table, sql })
     }
 
     /// Whether `ANALYZE` created this table. The exact names depend on how SQLite was built.

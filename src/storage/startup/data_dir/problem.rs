@@ -21,7 +21,7 @@ pub(super) const FIRST_SCHEMA_WITH_WAL_FLAG: u32 = 7;
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum DatabaseProblem {
-    #[error("the database file is missing")]
+    #[error("the database file is missing or empty")]
     Missing,
     #[error("its write-ahead log is missing after an unclean shutdown")]
     LogLost,
