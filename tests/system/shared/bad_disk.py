@@ -16,7 +16,7 @@ def fields(result: object, prefix: str, names: str) -> dict[str, Any]:
 
 
 class BadDisk:
-    """The file system operations that a node needs."""
+    """The file system operations that a node needs. Hard links are not among them."""
 
     use_ns = True
 
@@ -48,6 +48,15 @@ class BadDisk:
 
     def unlink(self, path: str) -> None:
         os.unlink(FOLDER + path)
+
+    def mkdir(self, path: str, mode: int) -> None:
+        os.mkdir(FOLDER + path, mode)
+
+    def readdir(self, path: str, _file: int) -> list[str]:
+        return os.listdir(FOLDER + path)
+
+    def rmdir(self, path: str) -> None:
+        os.rmdir(FOLDER + path)
 
 
 fuse.FUSE(BadDisk(), MOUNT, foreground=True, nothreads=True)
