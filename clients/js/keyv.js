@@ -5,6 +5,7 @@ const { EventEmitter } = require("node:events");
 const { hashIfTooLong, clampTtl } = require("./lib/adapters.js");
 const check = require("./lib/check.js");
 const { StoreError } = require("./lib/errors.js");
+const rest = require("./lib/rest.js");
 const { connect } = require("./lib/store.js");
 const { transports } = require("./lib/transport.js");
 
@@ -15,6 +16,16 @@ const PAIR_CONTENT_TYPE = "application/vnd.a3.keyv-pair+json";
 /** @param {import("./index.js").Entry | undefined} entry */
 const valueOf = (entry) =>
   entry?.contentType === PAIR_CONTENT_TYPE ? entry.json()[1] : entry?.text();
+
+/**
+ * @param {import("./index.js").Entry} entry
+ * @param {string} prefix
+ * @returns {string[]} Keyv's key and value.
+ */
+const pairOf = (entry, prefix) =>
+  entry.contentType === PAIR_CONTENT_TYPE
+    ? entry.json()
+    : [entry.key.slice(prefix.length), entry.text()];
 
 /**
  * Keyv 6 passes its namespace only to an adapter with these methods. Keyv 5 must not see them,
@@ -41,6 +52,7 @@ class KeyvStore extends Adapter {
   /** @type {string | undefined} */
   #namespace;
   #namespaces = new Set();
+  #keyv6Count = 0;
   #store;
   #prefix;
   #ownsStore;
@@ -70,6 +82,7 @@ class KeyvStore extends Adapter {
     // Only Keyv 6 reads this, just before it looks for the adapter's methods.
     Object.defineProperty(this.prototype, "capabilities", {
       get() {
+        this.#keyv6Count++;
         addBatchMethods(this);
         return undefined;
       },
@@ -148,10 +161,42 @@ class KeyvStore extends Adapter {
   /** @returns {AsyncGenerator<string[], void>} */
   async *iterator() {
     const prefix = this.#namespacePrefix;
-    for await (const entry of this.#store.list(prefix))
-      yield entry.contentType === PAIR_CONTENT_TYPE
-        ? entry.json()
-        : [entry.key.slice(prefix.length), entry.text()];
+    for await (const entry of this.#store.list(prefix)) yield pairOf(entry, prefix);
+  }
+
+  /**
+   * Moves the entries that Keyv 6 stored with a3-store 0.5.0 or older into this namespace, unless
+   * they have been set or deleted since. Returns how many it moved.
+   */
+  async migrateNamespace() {
+    if (!this.namespace) return 0;
+    const oldPrefix = `${this.#prefix}/`;
+    const keyPrefix = `${this.namespace}::`;
+
+    let movedCount = 0;
+    for await (const entry of this.#store.list(oldPrefix)) {
+      const [oldKey, value] = pairOf(entry, oldPrefix);
+      if (!oldKey.startsWith(keyPrefix)) continue;
+
+      const key = oldKey.slice(keyPrefix.length);
+      if (!(await this.#wasWritten(key))) {
+        const ttl = entry.expiresAt && Math.max(entry.expiresAt.getTime() - Date.now(), 1);
+        // A subclass's `set` has already encoded this key and value.
+        if (!(await KeyvStore.prototype.set.call(this, key, value, ttl))) continue;
+        movedCount++;
+      }
+      await this.#store.delete(entry.key);
+    }
+    return movedCount;
+  }
+
+  /**
+   * Whether the key has a value or a tombstone.
+   * @param {string} key
+   */
+  async #wasWritten(key) {
+    const response = await transports.get(this.#store)?.request(rest.read(this.#key(key), {}));
+    return Boolean(response?.headers["a3-version"]);
   }
 
   async disconnect() {
@@ -162,6 +207,10 @@ class KeyvStore extends Adapter {
   #key(key) {
     if (![...this.#namespaces].some((name) => String(key).startsWith(`${name}:`)))
       this.#refuseIfShared();
+    // This only warns, because the caches may all have asked for the same namespace.
+    if (this.namespace && this.#keyv6Count > 1)
+      this.#warn("caches that share a KeyvStore share one namespace: give each its own KeyvStore");
+
     return this.#namespacePrefix + hashIfTooLong(String(key), this.#namespacePrefix);
   }
 

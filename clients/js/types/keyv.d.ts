@@ -37,6 +37,11 @@ export class KeyvStore extends KeyvStore_base {
     clear(): Promise<void>;
     /** @returns {AsyncGenerator<string[], void>} */
     iterator(): AsyncGenerator<string[], void>;
+    /**
+     * Moves the entries that Keyv 6 stored with a3-store 0.5.0 or older into this namespace, unless
+     * they have been set or deleted since. Returns how many it moved.
+     */
+    migrateNamespace(): Promise<number>;
     disconnect(): Promise<void>;
     #private;
 }
