@@ -2,12 +2,17 @@
 //
 // Held writes are sent one at a time, in call order. If they all woke at once, an older value could
 // overwrite a newer one. For the same reason, a new write queues behind those that are still held.
+//
+// One write per round trip is too slow for a busy key. In a long queue of plain puts, only the
+// newest determines the final value, so it waits for all the others while they run concurrently.
 "use strict";
 
 const { DEADLINE_MARGIN } = require("./deadlines.js");
 const { StoreError, closedError } = require("./errors.js");
 const { now, sleep } = require("./time.js");
 
+// A plain put beyond this position supersedes the plain puts ahead of it.
+const ORDERED_PUTS_MAX = 16;
 // The queue of a busy key would never drain. So writes beyond this position wait for the queue
 // without joining it, and then run concurrently again.
 const POSITION_MAX = 256;
@@ -17,6 +22,8 @@ const POLL_INTERVAL = 0.02;
 /** A write's position in the queue of each key that it writes. */
 class Ticket {
   isDone = false;
+  /** Whether a later put will overwrite this one, which then need not wait for its turn. */
+  isSuperseded = false;
   resolve = () => {};
   /** @type {Promise<void>} */
   done = new Promise((resolve) => (this.resolve = resolve));
@@ -24,10 +31,12 @@ class Ticket {
   /**
    * @param {string[]} keys
    * @param {Ticket[]} ahead The writes that must finish first.
+   * @param {boolean} isPlainPut
    */
-  constructor(keys, ahead) {
+  constructor(keys, ahead, isPlainPut) {
     this.keys = keys;
     this.ahead = ahead;
+    this.isPlainPut = isPlainPut;
     /** @type {number} */
     this.position = 1 + ahead.reduce((last, { position }) => Math.max(last, position), 0);
   }
@@ -75,12 +84,16 @@ class HeldWrites {
    * Returns a ticket if a write of these keys has to wait. The caller must pass it to `leave`.
    * @param {string[]} keys
    */
-  enter(keys) {
+  enter(keys, isPlainPut = false) {
     if (!this.#heldUntil.size && !this.#queues.size) return undefined;
     const ahead = new Set(keys.flatMap((key) => [...(this.#queues.get(key) ?? [])]));
     if (!ahead.size && this.#releaseTime(keys) <= now()) return undefined;
 
-    const ticket = new Ticket(keys, [...ahead]);
+    const ticket = new Ticket(keys, [...ahead], isPlainPut);
+    const hasOnlyPlainPuts = isPlainPut && ticket.ahead.every((earlier) => earlier.isPlainPut);
+    if (hasOnlyPlainPuts && ticket.position > ORDERED_PUTS_MAX)
+      for (const earlier of ahead) earlier.isSuperseded = true;
+
     if (ticket.position <= POSITION_MAX)
       for (const key of keys)
         this.#queues.set(key, (this.#queues.get(key) ?? new Set()).add(ticket));
@@ -93,13 +106,14 @@ class HeldWrites {
    * @param {Ticket} ticket
    * @param {{timeout: number, waitMax?: number, isClosed: () => boolean}} options
    */
-  async wait({ keys, ahead }, { timeout, waitMax = Infinity, isClosed }) {
+  async wait(ticket, { timeout, waitMax = Infinity, isClosed }) {
+    const { keys, ahead } = ticket;
     const deadline = now() + waitMax;
     const firstRelease = this.#releaseTime(keys);
     if (firstRelease > deadline) throw timeoutError();
 
     for (let earlier; (earlier = ahead.pop());) {
-      while (!earlier.isDone) {
+      while (!earlier.isDone && !ticket.isSuperseded) {
         const stalledAt = Math.max(firstRelease, this.#progressAt) + timeout;
         if (now() > Math.min(stalledAt, deadline)) throw timeoutError();
         await Promise.race([earlier.done, sleep(POLL_INTERVAL)]);

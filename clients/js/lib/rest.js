@@ -17,6 +17,7 @@ const { fromBase64, randomId, toBytes, toText } = require("./platform.js");
  * @property {Record<string, string>} [headers]
  * @property {string | Uint8Array} [body]
  * @property {string[]} [writtenKeys] Set only for writes.
+ * @property {boolean} [isPlainPut] Whether it replaces the value regardless of earlier writes.
  * @property {string} [route] Requests with the same route have the same home replica.
  * @property {(response: Response) => void} [inspect] Throws if a 200 response actually reports a
  *   failure.
@@ -74,19 +75,19 @@ function forKey(method, key, { onTrace }, query) {
 const read = (key, options, defaultLevel) =>
   forKey("GET", key, options, { consistency: options.consistency ?? defaultLevel });
 
+/** @param {PutOptions} options */
+const dependsOnEarlierWrites = ({ ttl, ifMatch, ifAbsent, ifExists, idempotencyKey }) =>
+  Boolean(ttl === "keep" || ifMatch || ifAbsent || ifExists || idempotencyKey);
+
 /**
  * A write carries either a consistency level or an idempotency key. The key makes it linearizable
  * and safe to retry.
  * @param {PutOptions} options
  * @param {Consistency | undefined} defaultLevel
  */
-function levelOfWrite(
-  { consistency, ttl, ifMatch, ifAbsent, ifExists, idempotencyKey },
-  defaultLevel,
-  isUpdate = false,
-) {
-  const needsConsensus =
-    isUpdate || ttl === "keep" || ifMatch || ifAbsent || ifExists || idempotencyKey;
+function levelOfWrite(options, defaultLevel, isUpdate = false) {
+  const { consistency, idempotencyKey } = options;
+  const needsConsensus = isUpdate || dependsOnEarlierWrites(options);
   if (needsConsensus)
     check.level("an update or a conditional write", consistency, "linearizable", "quorum");
 
@@ -122,6 +123,7 @@ function write(method, key, options, defaultLevel) {
     headers,
     body: value === undefined ? undefined : toBytes(value),
     writtenKeys: [check.key(key)],
+    isPlainPut: method === "PUT" && !dependsOnEarlierWrites(options),
   });
 }
 

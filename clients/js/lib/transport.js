@@ -287,7 +287,7 @@ class Transport {
     const closeCount = this.#closeCount;
     const isClosed = () => isCall && this.cancelOnClose && closeCount !== this.#closeCount;
 
-    const ticket = isCall && writtenKeys && link.heldWrites.enter(writtenKeys);
+    const ticket = isCall && writtenKeys && link.heldWrites.enter(writtenKeys, request.isPlainPut);
     let attempts;
     let abandonedUntil = 0;
     let hasSucceeded = false;

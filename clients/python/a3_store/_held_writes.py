@@ -2,6 +2,9 @@
 
 Held writes are sent one at a time, in call order. If they all woke at once, an older value could
 overwrite a newer one. For the same reason, a new write queues behind those that are still held.
+
+One write per round trip is too slow for a busy key. In a long queue of plain puts, only the newest
+determines the final value, so it waits for all the others while they run concurrently.
 """
 
 import os
@@ -14,6 +17,8 @@ from ._errors import StoreError, closed_error
 from ._io import Io, Signal
 from ._settings import Address
 
+# A plain put beyond this position supersedes the plain puts ahead of it.
+ORDERED_PUTS_MAX = 16
 # The queue of a busy key would never drain. So writes beyond this position wait for the queue
 # without joining it, and then run concurrently again.
 POSITION_MAX = 256
@@ -33,12 +38,15 @@ def _mutex() -> threading.RLock:
 class Ticket:
     """A write's position in the queue of each key that it writes."""
 
-    def __init__(self, keys: Sequence[str], ahead: set["Ticket"]) -> None:
+    def __init__(self, keys: Sequence[str], ahead: set["Ticket"], is_plain_put: bool) -> None:
         self.keys = keys
+        self.is_plain_put = is_plain_put
         self.position: int = 1 + max((ticket.position for ticket in ahead), default=0)
         self.ahead: list[Ticket] = sorted(ahead, key=lambda ticket: ticket.position)
         """The writes that must finish first."""
         self.done = Signal()
+        self.superseded = Signal()
+        """Set if a later put will overwrite this one, which then need not wait for its turn."""
 
 
 class HeldWrites:
@@ -71,7 +79,7 @@ class HeldWrites:
                 held[key] = max(deadline + DEADLINE_MARGIN, held.get(key, 0))
             self._held_until = held
 
-    def enter(self, keys: Sequence[str]) -> Ticket | None:
+    def enter(self, keys: Sequence[str], is_plain_put: bool) -> Ticket | None:
         """Returns a ticket if the write has to wait. The caller must pass it to `leave`."""
         if not (self._held_until or self._queues):
             return None
@@ -83,7 +91,12 @@ class HeldWrites:
             if not ahead and self._release_time(keys) <= monotonic():
                 return None
 
-            ticket = Ticket(keys, ahead)
+            ticket = Ticket(keys, ahead, is_plain_put)
+            has_only_plain_puts = is_plain_put and all(earlier.is_plain_put for earlier in ahead)
+            if has_only_plain_puts and ticket.position > ORDERED_PUTS_MAX:
+                for earlier in ahead:
+                    earlier.superseded.set()
+
             if ticket.position <= POSITION_MAX:
                 for key in keys:
                     self._queues[key] = self._queues.get(key, frozenset()) | {ticket}
@@ -97,14 +110,14 @@ class HeldWrites:
         first_release = self._release_time(ticket.keys)
         while ticket.ahead:
             earlier = ticket.ahead.pop()
-            while not earlier.done.is_set:
+            while not (earlier.done.is_set or ticket.superseded.is_set):
                 remaining = max(first_release, self._progress_at) + timeout - monotonic()
                 if remaining <= 0:
                     raise StoreError(
                         "timed out: an earlier write of this key may still be in transit, "
                         "so this one was not sent"
                     )
-                await io.wait(stop, earlier.done, timeout=remaining)
+                await io.wait(stop, earlier.done, ticket.superseded, timeout=remaining)
                 if stop.is_set:
                     raise closed_error()
 

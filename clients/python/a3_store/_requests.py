@@ -58,6 +58,8 @@ class Request:
     answered_by: int | None = None
     keys: Sequence[str] = ()
     """The keys that it writes."""
+    is_plain_put: bool = False
+    """Whether it replaces the value regardless of earlier writes."""
     abandoned_until: float | None = None
     """The deadline of the last attempt that may still be in transit."""
 
@@ -92,7 +94,8 @@ def write(
     if (idempotency_key := options.get("idempotency_key")) is not None:
         headers["Idempotency-Key"] = header("idempotency_key", idempotency_key)
 
-    if headers or method == "PATCH" or ttl == "keep" or (level or default_level) == "linearizable":
+    depends_on_earlier_writes = bool(headers) or method == "PATCH" or ttl == "keep"
+    if depends_on_earlier_writes or (level or default_level) == "linearizable":
         check_level(level, CONDITIONAL_LEVELS)
         headers.setdefault("Idempotency-Key", new_id())
     else:
@@ -107,6 +110,7 @@ def write(
         headers,
         is_write=True,
         keys=(key,),
+        is_plain_put=method == "PUT" and not depends_on_earlier_writes,
     )
 
 

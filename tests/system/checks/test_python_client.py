@@ -27,7 +27,7 @@ def test_calls(tmp_path: pathlib.Path) -> None:
 
 def test_held_writes(tmp_path: pathlib.Path) -> None:
     """The writes that follow a lost response, frozen clocks, and slow uploads."""
-    run_tests(tmp_path, "test_held_writes.py")
+    run_tests(tmp_path, "test_held_writes.py", "test_busy_key.py")
 
 
 def test_faults(tmp_path: pathlib.Path) -> None:

@@ -1,0 +1,39 @@
+// Many writes of one key after a lost response.
+
+import assert from "node:assert/strict";
+import test from "node:test";
+import { Cluster } from "a3-store/testing";
+import { numbered } from "./helpers.mjs";
+
+async function afterLostResponse(t, delay) {
+  const cluster = await Cluster.start();
+  t.after(() => cluster.close());
+  const store = cluster.connect({ nodes: [1], timeout: 30, attemptTimeout: 3, onWarning() {} });
+  if (delay) await cluster.slow(1, delay);
+  await cluster.drop(1);
+  await store.put("draft", "0");
+  return store;
+}
+
+test("a long queue of puts overlaps, and the last one wins", async t => {
+  const delay = 0.1;
+  const store = await afterLostResponse(t, delay);
+  const drafts = numbered("", 200);
+  const startedAt = performance.now();
+
+  const versions = await Promise.all(drafts.map(draft => store.put("draft", draft)));
+
+  assert.ok(performance.now() - startedAt < 1000 * delay * drafts.length, "the puts were sent one at a time");
+  assert.equal(new Set(versions).size, drafts.length);
+  assert.equal((await store.get("draft")).text(), "199");
+});
+
+test("other writes keep their place among many puts", async t => {
+  const store = await afterLostResponse(t);
+  const putAll = prefix => Promise.all(numbered(prefix, 30).map(draft => store.put("draft", draft, { consistency: "linearizable" })));
+
+  const [, sum] = await Promise.all([putAll("1"), store.add("draft"), putAll("2")]);
+
+  assert.equal(sum, 130);
+  assert.equal((await store.get("draft")).text(), "229");
+});
