@@ -5,6 +5,7 @@ spellings. LibreOffice (Debian) saves a sheet in several formats, and opens an e
 """
 
 import base64
+import ctypes
 import gzip
 import itertools
 import json
@@ -15,9 +16,27 @@ import shlex
 import subprocess
 from typing import NamedTuple
 
-from cluster import ROOT, Client, Cluster, Failed, Node, check, debian, free_ports, note, program, say, spawn, unpacked, wait_until
+from cluster import (
+    ROOT,
+    Client,
+    Cluster,
+    Failed,
+    Node,
+    Skipped,
+    check,
+    debian,
+    free_ports,
+    note,
+    program,
+    run,
+    say,
+    spawn,
+    unpacked,
+    wait_until,
+)
 
 PAGE = pathlib.Path(ROOT, "docs", "import.md")
+CLONE_NEWNET = 0x4000_0000
 WAYS = (
     "a3 import {option} {file}",
     "a3 import {option} < {file}",
@@ -403,6 +422,33 @@ def test_files() -> None:
         other_stores(shell)
         unreadable(shell)
         spellings(shell.node)
+
+
+def loopback_bytes() -> int:
+    return int(json.loads(run("ip", "-json", "-statistics", "link", "show", "lo"))[0]["stats64"]["tx"]["bytes"])
+
+
+def test_slow_link() -> None:
+    """A value is sent to the other replica once, even if that takes longer than REQUEST_TIMEOUT."""
+    debian("iproute2", "tc")
+    if ctypes.CDLL(None).unshare(CLONE_NEWNET):
+        raise Skipped("this needs root, and namespaces")
+    run("ip", "link", "set", "lo", "up")
+    size = 48 << 20
+
+    with Cluster(count=2, rf=2, VALUE_BYTES_MAX=str(size), REQUEST_TIMEOUT="1s") as cluster:
+        node = cluster.nodes[0]
+        node.put("small", b"v")
+        exported = json.loads(node.ask("GET", "/export").body.splitlines()[0])
+        line = json.dumps({"key": "large", "version": exported["version"], "value": "x" * size})
+        run("tc", "qdisc", "add", "dev", "lo", "root", "tbf", "rate", "200mbit", "burst", "1m", "latency", "1s")
+
+        before = loopback_bytes()
+        answer = node.ask("POST", "/import", line + "\n", timeout=120)
+        transfers = (loopback_bytes() - before) / size
+
+        assert answer.ok, answer
+        check(transfers < 2.2, f"the upload and one copy make {transfers:.1f} transfers")
 
 
 def test_spreadsheets() -> None:

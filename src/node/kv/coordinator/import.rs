@@ -33,6 +33,7 @@ use a3_protocol::quorum::{
     ImportMachine, ImportOptions, ImportState, ImportVerdict, WriteMachine, WriteToSend,
 };
 use a3_protocol::topology::ring::Ring;
+use a3_types::limits::transfer_time;
 use a3_types::{Content, Epoch, Hlc, Key, Level, NewContent, Record, Version};
 use tokio::sync::{Mutex, oneshot};
 use tokio::time::Instant;
@@ -405,13 +406,14 @@ impl Coordinator {
         requests: &[WriteToSend],
     ) {
         let now = Instant::now();
+        let transfer_allowance = transfer_time(import.record.content_bytes());
         for outgoing in requests {
             let (to, request, tag) =
                 write_request(*outgoing, import.key.clone(), import.record.clone(), 0);
             if let RequestTag::Hint { .. } = tag {
                 self.metrics.fallback_requests.increment(1);
             }
-            in_flight.on_sent(to, now, self.parts.health.timeout(to));
+            in_flight.on_sent(to, now, self.parts.health.timeout(to) + transfer_allowance);
             self.send(CallKind::Client, to, epoch, deadline, request, inbox.reply_to(tag.pack()));
         }
     }

@@ -7,6 +7,7 @@ use a3_ports::{Refusal, log};
 use a3_protocol::peers::median_clock::MedianTime;
 use a3_protocol::quorum::ImportVerdict;
 use a3_protocol::replica::excessive_skew_ms;
+use a3_types::limits::transfer_time;
 use a3_types::{ClusterId, Condition, Content, Edit, EntityTags, Hlc, Key, Level, Record, Ttl};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout};
@@ -55,7 +56,9 @@ impl Node {
             Err(result) => return Ok(result),
         };
 
-        let give_up_at = Instant::now() + LINE_TIMEOUT;
+        // An attempt that expires while a large value is still in transit would send it again.
+        let transfer_allowance = transfer_time(line.bytes());
+        let give_up_at = Instant::now() + LINE_TIMEOUT + transfer_allowance;
         let mut attempts = 0;
         loop {
             let delay = RETRY_BACKOFF.delay(attempts);
@@ -65,7 +68,7 @@ impl Node {
                 return Ok(LineResult::Refused(refusal));
             }
 
-            let deadline = (Instant::now() + options.attempt).min(give_up_at);
+            let deadline = (Instant::now() + options.attempt + transfer_allowance).min(give_up_at);
             match self.import_once(line, &mut write, options.new_writes, deadline).await {
                 Ok(result) => return Ok(result),
                 Err(failure) if Instant::now() + delay >= give_up_at || self.is_stopping() => {

@@ -8,8 +8,8 @@
 //!   written concurrently.
 //! - An import buffers at most `BUFFERED_LINES_MAX` lines and about [`BUFFERED_BYTES_MAX`] bytes of
 //!   values. A single large line may exceed the byte limit.
-//! - If a line cannot be written within [`LINE_TIMEOUT`], the import fails. Lines in progress are
-//!   completed and counted.
+//! - If a line cannot be written within [`LINE_TIMEOUT`] plus the time to transfer its value, the
+//!   import fails. Lines in progress are completed and counted.
 //! - A failed import is safe to retry, because importing a line with a version is idempotent.
 
 mod line;
@@ -81,7 +81,7 @@ pub struct Options {
     pub new_writes: WriteMode,
     /// Whether the client is an administrator. Only administrators may advance the hybrid clock.
     pub is_admin: bool,
-    /// The timeout for each attempt to write a line.
+    /// The timeout for each attempt to write a line, not counting the time to transfer its value.
     pub attempt: Duration,
 }
 
@@ -299,4 +299,7 @@ metrics::table! {
 
 // Former names, kept for compatibility.
 #[doc(hidden)]
-pub use {BUFFERED_BYTES_MAX as BYTES_HELD_MAX, LINE_TIMEOUT as PATIENCE, WriteMode as NewWrites};
+pub use {
+    BUFFERED_BYTES_MAX as BYTES_HELD_MAX, LINE_TIMEOUT as PATIENCE, SkipReason as LeftOut,
+    WriteMode as NewWrites,
+};
