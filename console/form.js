@@ -62,11 +62,15 @@ function fill({ key, value, content_type: type, condition, version, expires_at_m
   parts.value.value = value;
   parts.type.value = type;
   parts.ttl.value = "";
-  parts.ttl.placeholder = expires ? "unchanged" : "never";
-  parts.expiry.replaceChildren(...(expires ? ["It expires at ", moment(expires), ". Type “none” to keep it forever."] : ["Such as 60s, 15m, 24h."]));
+  showExpiry(expires);
   parts.condition.value = condition;
   parts.version.value = version;
   conditionChanged();
+}
+
+function showExpiry(expires) {
+  parts.ttl.placeholder = expires ? "unchanged" : "never";
+  parts.expiry.replaceChildren(...(expires ? ["It expires at ", moment(expires), ". Type “none” to keep it forever."] : ["Such as 60s, 15m, 24h."]));
 }
 
 function conditionChanged() {
@@ -107,8 +111,11 @@ export function stored() {
 }
 
 /** Notes that the present value was seen, so that the next write may replace it. */
-export function seen(name, version) {
-  if (edited?.name === name) parts.version.value = version;
+export function seen(name, { version, expires_at_ms }) {
+  if (edited?.name !== name) return;
+  parts.version.value = version;
+  edited.record = { ...edited.record, expires_at_ms };
+  showExpiry(expires_at_ms);
 }
 
 /** Takes the node's time, which decides when a value expires. @param {number} now_ms */
@@ -131,7 +138,12 @@ function what() {
 /** The time to live. Without a new one, an edited value keeps its expiry time. */
 function ttl(typed) {
   if (typed === "none") return "";
-  const expires = edited?.record.expires_at_ms;
-  if (typed || !expires) return typed;
+  return typed || (edited?.record.expires_at_ms ? "keep" : "");
+}
+
+/** The time that a record has left to live. @param {object} [record] by default, the edited one */
+export function remainingTtl(record = edited?.record) {
+  const expires = record?.expires_at_ms;
+  if (!expires) return "";
   return `${Math.max(1, Math.round(expires - Date.now() - ahead))}ms`;
 }

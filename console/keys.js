@@ -76,7 +76,7 @@ function read(name, level = parts.level.value) {
     const isShort = status === 503 && level !== "one";
     const view = ok ? record.found(body, { edit: () => edit(name, body), remove: () => remove(name) })
       : record.refused(problem, shown(name), isShort && button("Read any copy (one)", () => read(name, "one")));
-    if (ok) form.seen(name, body.version);
+    if (ok) form.seen(name, body);
     if (ok || status === 404) seen = { name, version: ok ? body.version : undefined, view };
     return view;
   });
@@ -104,7 +104,7 @@ function cancel() {
 async function store(what) {
   if (parts.storing) return; // The condition of a second write would fail because of the first.
   parts.storing = true;
-  const request = () => api.write("put", { consistency: parts.level.value, ...what });
+  const request = async () => api.write("put", { consistency: parts.level.value, ...what, ttl: await ttlToSend(what) });
   await asking(what.name, request, ({ ok, status, body, problem }) => {
     if (ok) {
       form.stored();
@@ -117,6 +117,16 @@ async function store(what) {
       status === 412 && button("Show the current value", () => read(what.name)));
   });
   parts.storing = false;
+}
+
+/**
+ * Replaces `keep` with the current TTL, unless the write requires an existing value. `keep` fails
+ * without a majority, and would store a value forever if its key has just expired.
+ */
+async function ttlToSend({ name, ttl, if_match }) {
+  if (ttl !== "keep" || if_match) return ttl;
+  const { ok, body } = await api.record(name, parts.level.value);
+  return form.remainingTtl(ok ? body : undefined);
 }
 
 function remove(name) {

@@ -502,6 +502,32 @@ def test_first_page() -> None:
         browser.check_quiet(cluster.nodes[0].url)
 
 
+def test_renewed_ttl() -> None:
+    """An edit keeps the expiry time that another client has set in the meantime."""
+    with Cluster(count=1, rf=1, REQUEST_TIMEOUT="10s") as cluster, browsing(refusing="/kv") as browser:
+        node = cluster.nodes[0]
+        page = opened(browser, node, "keys")
+
+        for condition in ("version", "present", ""):
+            key = f"lease-{condition}"
+            node.put(key, b"theirs", ttl="10m")
+            get(page, key)
+            edit(page, "mine")
+            node.put(key, b"theirs", ttl="5h")
+            renewed = datetime.datetime.fromisoformat(node.get(key).headers["A3-Expires-At"])
+
+            assert "precondition failed" in press(page, "Store")
+            if condition == "version":
+                press(page, "Show the current value")
+            page.locator("#condition").select_option(condition)
+            press(page, "Store")
+
+            stored = node.get(key)
+            expiry = datetime.datetime.fromisoformat(stored.headers["A3-Expires-At"])
+            assert stored.body == b"mine"
+            assert abs(expiry - renewed) < datetime.timedelta(minutes=1), condition
+
+
 def test_all_views() -> None:
     with Cluster(rf=2, ZONE="east") as cluster, browsing(refusing="/kv") as browser:
         node = cluster.nodes[0]
