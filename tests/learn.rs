@@ -123,6 +123,18 @@ fn failed_check_names_its_line_and_shows_the_output() {
 }
 
 #[test]
+fn session_names_its_directory_and_joins_continued_lines() {
+    let mut learner = Learner::start(&["1"], "");
+    learner.type_in("expr 4700\\\n  + 11\n: \\\\\nquit\n");
+    let (code, output) = learner.finish();
+
+    assert_eq!(code, Some(0), "{output}");
+    assert!(output.contains(" A3_DEV_DIR="), "{output}");
+    assert!(output.contains("\n4711\n"), "{output}");
+    assert!(!output.contains("\n> quit"), "an escaped backslash ends the line:\n{output}");
+}
+
+#[test]
 fn learner_guesses_types_commands_and_ends_with_ctrl_c() {
     let lesson =
         "# Mine\n? Which?\n- blue\n- green\n\n    $ echo $V\n    > green\n\nThat is why.\n";

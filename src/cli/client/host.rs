@@ -21,6 +21,8 @@ pub(in crate::cli) const DEFAULT_ADDRESS: &str = "127.0.0.1:8001";
 pub(in crate::cli) const LOCAL_NAMES: [&str; 3] = ["localhost", "127.0.0.1", "0.0.0.0"];
 /// Redirects local ports in the shell of a lesson, in the form `8001=9001,8002=9002`.
 pub(in crate::cli) const LESSON_PORTS_VARIABLE: &str = "A3_LESSON_PORTS";
+/// The URL of n1 in the shell of a lesson. `A3_HOST` is set to it for the client libraries.
+pub(in crate::cli) const LESSON_HOST_VARIABLE: &str = "A3_LESSON_HOST";
 const INVALID_ADDRESS: &str = "must be host:port, a URL, a port such as 8002, or a node such as n2";
 
 /// The nodes that a command sends its requests to: one address, or several that are tried in turn.
@@ -138,6 +140,10 @@ fn parse_address(text: &str) -> Result<String, String> {
     }
     if let Ok(node @ 1..=MEMBERS_MAX) = text.parse() {
         return Ok(format!("n{node}"));
+    }
+    // Only the name brings the cluster's credentials, and errors such as "n1 is not running".
+    if std::env::var(LESSON_HOST_VARIABLE).is_ok_and(|url| url == text) {
+        return Ok("n1".to_owned());
     }
 
     parse_url(text)

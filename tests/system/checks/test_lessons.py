@@ -4,13 +4,15 @@ import contextlib
 import ctypes
 import os
 import pathlib
+import pty
 import random
 import select
 import socket
+import subprocess
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from cluster import SETTINGS, Skipped, adjacent_ports, debian, program, run, say
+from cluster import ROOT, SETTINGS, Skipped, adjacent_ports, debian, npm_with, program, run, say
 from release import Release, since
 
 # Lessons mostly wait, so a few clusters run side by side. More would starve each other on two cores.
@@ -29,6 +31,20 @@ LESSON_WITH_DEFAULT_PORTS = """# Default ports
     $ python3 -c "import urllib.request as r; print(r.urlopen('http://127.0.0.1:8001/kv/color', timeout=20).read())"
     > blue
 """
+LESSON_WITH_CLIENTS = f"""# Clients
+
+    $ PYTHONPATH='{ROOT}/clients/python' python3 -c 'import a3_store; a3_store.connect().put("color", "blue")'
+    $ node -e 'require("{ROOT}/clients/js").connect().put("seats", "seven")'
+    $ a3 get color
+    > blue
+    $ a3 get seats
+    > seven
+    $ a3 dev kill 1
+    $ sh -c 'a3 get color' || true
+    > n1 is not running
+"""
+# The number of seconds to wait for output at a prompt.
+OUTPUT_DEADLINE = 120
 
 
 def learn(*arguments: str) -> str:
@@ -87,6 +103,50 @@ def test_ports(tmp_path: pathlib.Path) -> None:
         learn("--check", str(lesson))
         contacted, _, _ = select.select(listeners, [], [], 0)
         assert not contacted
+
+
+def test_clients(tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Both client libraries find the lesson's cluster, and `a3` still knows n1 by its name."""
+    monkeypatch.setenv("NODE_PATH", os.path.join(npm_with("undici", "undici@6.29.2"), "node_modules"))
+    lesson = tmp_path / "lesson.md"
+    lesson.write_text(LESSON_WITH_CLIENTS)
+
+    check_in_one_cluster([str(lesson)])
+
+
+def type_until(screen: int, keys: str, *expected: str) -> None:
+    """Types into a terminal, and reads until it has shown the expected texts in order."""
+    os.write(screen, keys.encode())
+
+    shown = ""
+    for text in expected:
+        while text not in shown:
+            assert "To continue, run" not in shown, "the lessons have ended"
+            assert select.select([screen], [], [], OUTPUT_DEADLINE)[0], f"no {text!r} in {shown!r}"
+            shown += os.read(screen, 4096).decode(errors="replace")
+        shown = shown.partition(text)[2]
+
+
+def test_prompt() -> None:
+    """In a terminal, Ctrl-C discards the line, and a backslash continues it."""
+    with contextlib.ExitStack() as held:
+        screen, terminal = pty.openpty()
+        held.callback(os.close, screen)
+        port = adjacent_ports(2 * NODES_MAX, held)
+        command = [program(), "learn", f"--base-port={port}", f"--mesh-base-port={port + NODES_MAX}"]
+        environment = {"PATH": os.environ["PATH"], "TERM": "xterm", "NO_COLOR": "1"}
+        process = held.enter_context(subprocess.Popen(command, stdin=terminal, stdout=terminal, stderr=terminal, env=environment))
+        held.callback(process.terminate)
+        os.close(terminal)
+        type_until(screen, "", " > ")
+
+        for abandoned in ("a3 put col", "a3 put \\\rcol"):
+            type_until(screen, abandoned, "col")
+            type_until(screen, "\x03", "Ctrl-D", " > ")
+        type_until(screen, "expr 4700 \\\r  + 11\r", "4711", " > ")
+
+        type_until(screen, "\x04", "To continue, run")
+        assert process.wait(OUTPUT_DEADLINE) == 0
 
 
 @pytest.mark.parametrize("release", since("0.5.0"), indirect=True)

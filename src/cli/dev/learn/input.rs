@@ -15,6 +15,14 @@ use crate::cli::{CliError, output};
 /// The maximum length of a line that the learner types, in bytes.
 const INPUT_BYTES_MAX: usize = 64 << 10;
 
+/// What the learner did at a prompt.
+enum Input {
+    Line(String),
+    /// Ctrl-C in the editor.
+    Interrupt,
+    End,
+}
+
 pub(super) struct LearnerInput {
     /// `None` unless the learner sits at a terminal that understands escape sequences.
     editor: Option<Arc<Mutex<DefaultEditor>>>,
@@ -27,7 +35,29 @@ impl LearnerInput {
     }
 
     /// Shows a prompt and returns the next line, or `None` if the learner has ended the input.
+    /// As in a shell, a final backslash continues the line, and Ctrl-C discards it.
     pub(super) async fn read_line(&self, prompt: &str) -> Result<Option<String>, CliError> {
+        let mut text = String::new();
+        loop {
+            match self.read_input(if text.is_empty() { prompt } else { ">" }).await? {
+                Input::Line(line) => {
+                    check_length(text.len() + line.len())?;
+                    text.push_str(line.trim_end());
+                    if !is_continued(&text) {
+                        return Ok(Some(text.trim_start().to_owned()));
+                    }
+                    text.push('\n');
+                }
+                Input::Interrupt => {
+                    text.clear();
+                    output::print_note("To end the lessons, type quit or press Ctrl-D.");
+                }
+                Input::End => return Ok(None),
+            }
+        }
+    }
+
+    async fn read_input(&self, prompt: &str) -> Result<Input, CliError> {
         let styled_prompt = format!("{} ", self.screen.faint(prompt));
         if let Some(editor) = self.editor.clone() {
             let prompts = (format!("{prompt} "), styled_prompt);
@@ -36,13 +66,29 @@ impl LearnerInput {
         }
 
         output::write(styled_prompt.as_bytes())?;
-        let line = read_in_thread(read_plain).await?;
-        if line.is_none() || !io::stdin().is_terminal() {
-            // The terminal did not echo the input or a newline, so print them ourselves.
-            output::print_line(line.as_deref().unwrap_or_default())?;
+        let input = read_in_thread(read_plain).await?;
+        // Print the input and the newline ourselves, unless the terminal has echoed them.
+        match &input {
+            Input::Line(_) if io::stdin().is_terminal() => {}
+            Input::Line(line) => output::print_line(line.trim())?,
+            Input::Interrupt | Input::End => output::print_line("")?,
         }
-        Ok(line)
+        Ok(input)
     }
+}
+
+/// Whether `text` ends with a backslash that is not itself escaped.
+fn is_continued(text: &str) -> bool {
+    text.bytes().rev().take_while(|byte| *byte == b'\\').count() % 2 == 1
+}
+
+fn check_length(bytes: usize) -> Result<(), CliError> {
+    if bytes < INPUT_BYTES_MAX {
+        return Ok(());
+    }
+
+    let limit = INPUT_BYTES_MAX >> 10;
+    Err(CliError::Usage(format!("the input line is too long; the limit is {limit} KiB")))
 }
 
 /// Restores the terminal's mode when it is dropped. The editor does that after each line, but not
@@ -77,14 +123,12 @@ fn new_editor() -> Option<DefaultEditor> {
 }
 
 /// Reads a line with the editor. `prompts` holds the plain and the styled form of the prompt.
-fn read_edited(
-    editor: &mut DefaultEditor,
-    prompts: &(String, String),
-) -> io::Result<Option<String>> {
+fn read_edited(editor: &mut DefaultEditor, prompts: &(String, String)) -> io::Result<Input> {
     loop {
         match editor.readline(prompts) {
-            Ok(line) => return Ok(Some(line)),
-            Err(ReadlineError::Eof | ReadlineError::Interrupted) => return Ok(None),
+            Ok(line) => return Ok(Input::Line(line)),
+            Err(ReadlineError::Interrupted) => return Ok(Input::Interrupt),
+            Err(ReadlineError::Eof) => return Ok(Input::End),
             Err(ReadlineError::Io(error)) if error.kind() == io::ErrorKind::InvalidData => {
                 output::print_note("The input is not UTF-8. Please type the line again.");
             }
@@ -93,30 +137,26 @@ fn read_edited(
     }
 }
 
-fn read_plain() -> io::Result<Option<String>> {
+fn read_plain() -> io::Result<Input> {
     let mut line = Vec::new();
     io::stdin().lock().take(INPUT_BYTES_MAX as u64).read_until(b'\n', &mut line)?;
-    Ok((!line.is_empty()).then(|| String::from_utf8_lossy(&line).into_owned()))
+    if line.is_empty() {
+        return Ok(Input::End);
+    }
+    Ok(Input::Line(String::from_utf8_lossy(&line).into_owned()))
 }
 
-/// Runs a blocking read, and returns its line without the surrounding whitespace.
+/// Runs a blocking read without blocking the runtime.
 #[expect(clippy::disallowed_methods, reason = "spawn_blocking on stdin would hang the shutdown")]
 async fn read_in_thread(
-    read: impl FnOnce() -> io::Result<Option<String>> + Send + 'static,
-) -> Result<Option<String>, CliError> {
+    read: impl FnOnce() -> io::Result<Input> + Send + 'static,
+) -> Result<Input, CliError> {
     let (sender, receiver) = oneshot::channel();
     std::thread::spawn(move || {
         // The receiver is gone if the lessons ended while this thread was waiting for input.
         let _ = sender.send(read());
     });
 
-    let line = receiver.await.unwrap_or(Ok(None));
-    let line = line.map_err(|e| CliError::Failed(format!("cannot read stdin: {e}")))?;
-    if line.as_ref().is_some_and(|line| line.len() >= INPUT_BYTES_MAX) {
-        let limit = INPUT_BYTES_MAX >> 10;
-        return Err(CliError::Usage(format!(
-            "the input line is too long; the limit is {limit} KiB"
-        )));
-    }
-    Ok(line.map(|line| line.trim().to_owned()))
+    let input = receiver.await.unwrap_or(Ok(Input::End));
+    input.map_err(|e| CliError::Failed(format!("cannot read stdin: {e}")))
 }

@@ -19,7 +19,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::lessons::lesson::{self, Lesson, built_in};
 use super::lessons::runner::LessonRunner;
-use super::plan::shell_quote;
+use super::plan::{quoted_path, shell_quote};
 use super::session::{DevSession, SessionOptions};
 use crate::cli::client::block_on;
 use crate::cli::client::host::DEFAULT_ADDRESS;
@@ -171,14 +171,20 @@ impl Learn {
         };
         let screen = Screen::for_stdout();
         let address = session.address().await?;
-        let mut welcome = format!("{cluster} You can watch it at http://{address}/");
-        if session.owns_cluster() && address != DEFAULT_ADDRESS {
-            welcome += &format!(
-                "\n\nAt these prompts, `a3` and curl reach this cluster even if you type \
-                 `localhost:8001`. In another terminal, first run `export A3_HOST={address}`"
-            );
-        }
+        let welcome = format!("{cluster} You can watch it at http://{address}/");
         output::print_line(&screen.render_text(&welcome))?;
+
+        if session.owns_cluster() && address != DEFAULT_ADDRESS {
+            let advice = screen.render_text(
+                "At these prompts, `a3` and curl reach this cluster even if you type \
+                 `localhost:8001`. In another terminal, first run:",
+            );
+            // The command is not wrapped, so that it can be pasted.
+            let dir = quoted_path(&session.dir);
+            output::print_line(&format!(
+                "\n{advice}\n  export A3_HOST={address} A3_DEV_DIR={dir}"
+            ))?;
+        }
 
         Dialog::new(runner, learner_command, progress, screen).run(lessons).await
     }

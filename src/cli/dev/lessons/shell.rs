@@ -15,6 +15,8 @@ use tokio::time::timeout;
 
 use super::ports::PortRedirects;
 use crate::cli::CliError;
+use crate::cli::client::credentials::DEV_CA_FILE;
+use crate::cli::client::host::LESSON_HOST_VARIABLE;
 use crate::cli::dev::process::pid_of;
 use crate::cli::dev_control::request::ControlRequest;
 use crate::cli::dev_control::socket::request_state;
@@ -58,6 +60,8 @@ pub(in crate::cli) struct LessonShell {
     binary: PathBuf,
     dir: PathBuf,
     pub(super) ports: PortRedirects,
+    /// The URL of n1, or its name until the address is known.
+    host: String,
     /// A script that restores the shell variables as the previous command left them.
     variables: Vec<u8>,
     /// When the current lesson began, in Unix milliseconds. `a3 dev timeline` hides earlier events.
@@ -82,6 +86,7 @@ impl LessonShell {
             binary,
             dir: dir.into(),
             ports: PortRedirects::default(),
+            host: "n1".to_owned(),
             variables: INITIAL_VARIABLES.into(),
             since_ms: 0,
         }
@@ -127,7 +132,8 @@ impl LessonShell {
         command.args(["-c", LINE_RUNNER_SCRIPT, "sh", &self.ports.rewrite(line)]);
         self.ports.configure(&mut command, &self.dir)?;
 
-        command.env("A3_PROGRAM", &self.binary).env("A3_DEV_DIR", &self.dir).env("A3_HOST", "n1");
+        command.env("A3_PROGRAM", &self.binary).env("A3_DEV_DIR", &self.dir);
+        command.env("A3_HOST", &self.host).env(LESSON_HOST_VARIABLE, &self.host);
         command.env("A3_TIMELINE_SINCE", self.since_ms.to_string());
         command.stdin(Stdio::piped()).stdout(stdout).stderr(Stdio::piped());
         command.process_group(0).spawn()
@@ -142,6 +148,10 @@ impl LessonShell {
         // The previous line may have added a node. If `a3 dev` is gone, the known ports stay.
         if let Ok(state) = request_state(&self.dir, &ControlRequest::Ls).await {
             self.ports = PortRedirects::for_nodes(&state.nodes);
+            if let Ok(node) = state.node(1) {
+                let scheme = if self.dir.join(DEV_CA_FILE).exists() { "https" } else { "http" };
+                self.host = format!("{scheme}://{}", node.http_address);
+            }
         }
 
         let mut child = self.spawn(line, stdout)?;
