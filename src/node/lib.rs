@@ -410,7 +410,7 @@ impl PeerHandler for Node {
                     self.conditional.check_proposal_age(sent_at)?;
 
                     let span = trace::span(trace.as_deref());
-                    let trace = trace::within(&span, trace);
+                    let trace = trace::child_of(&span, trace);
                     let timeout = Duration::from_millis(timeout_ms);
                     let reply = self.conditional.serve_proposal(*proposal, followers, timeout);
                     let recorder = wants_steps.then(|| trace::Recorder::new(self.parts.me));

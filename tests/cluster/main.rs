@@ -5,6 +5,8 @@
 mod backup;
 #[path = "../client/mod.rs"]
 mod client;
+#[path = "../released/former_names.rs"]
+mod former_names;
 mod load;
 mod nodes;
 mod security;

@@ -106,7 +106,7 @@ fn failure_response(failure: &Failure) -> ClientResponse<'_> {
     let (status, code) = match failure.kind {
         FailureKind::Conflict => (409, "conflict"),
         FailureKind::ConditionFailed => (412, "precondition-failed"),
-        FailureKind::KeyReused => (422, "idempotency-key-reused"),
+        FailureKind::IdempotencyKeyReused => (422, "idempotency-key-reused"),
         FailureKind::ClockSkew { .. } => (503, "clock-skew"),
         FailureKind::NotReady => (503, "not-ready"),
         FailureKind::TimedOut => (504, "timed-out"),

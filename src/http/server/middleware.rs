@@ -240,7 +240,7 @@ pub(in crate::http) async fn handle<F: Future<Output = Response>>(
     // load.
     let trace = request_trace(&request, &context.id, context.traceparent.as_ref());
     let span = trace::span(trace.as_deref());
-    let trace = trace::within(&span, trace);
+    let trace = trace::child_of(&span, trace);
 
     // Decide whether the request is allowed.
     let mut verdict = middleware.check_head(&request);

@@ -26,7 +26,7 @@ use super::parts::NodeParts;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Why a token could not be created or revoked.
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, PartialEq, thiserror::Error)]
 pub enum AccessError {
     /// The token list has reached its size limit.
     #[error("{0}")]

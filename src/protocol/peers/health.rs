@@ -57,7 +57,7 @@ pub struct PeerHealth {
     round_trip: RoundTrip,
     consecutive_stalls: u32,
     /// Requests that time out before this time are part of the same stall, and do not increase
-    /// `hang_count`.
+    /// `consecutive_stalls`.
     stall_window_end_us: u64,
     /// The estimated p99 latency, clamped so that the resulting timeout stays within its limits.
     p99_us: u64,

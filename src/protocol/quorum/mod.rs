@@ -1,9 +1,10 @@
 //! Quorum reads, writes and imports: whom to contact, and when enough replicas have replied.
 //!
 //! The drivers in `a3_node::kv::coordinator` pass each event to a state machine: a reply
-//! (`on_reply`, `on_write`, `on_hint`), a peer's timeout (`on_silence`) or the deadline. The state
-//! machine returns the requests to send next. It uses no clock and no randomness. It counts replies
-//! for each write set ([`Replies`]), and a slot that moves has two of them.
+//! (`on_reply`, `on_write_reply`, `on_hint_reply`), a peer's timeout (`on_replica_timeout`) or the
+//! deadline. The state machine returns the requests to send next. It uses no clock and no
+//! randomness. It counts replies for each write set ([`Replies`]), and a slot that moves has two
+//! of them.
 //!
 //! The design follows the get and put state machines of Riak KV. Fallbacks and hints follow
 //! DeCandia et al., "Dynamo" (SOSP 2007). Unlike Dynamo, each receipt lists the copies that were

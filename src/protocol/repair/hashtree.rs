@@ -7,7 +7,7 @@
 //! the differing leaves, and [`differences`] finds the newer ones.
 //!
 //! ```
-//! # use a3_protocol::repair::hashtree::{SlotSums, child_digests, differing};
+//! # use a3_protocol::repair::hashtree::{SlotSums, child_digests, differing_spans};
 //! # use a3_types::{HashSum, Leaf, Slot, SlotSet, Span, Token, Version};
 //! # struct Replica(Vec<Token>);
 //! # impl SlotSums for Replica {
@@ -17,8 +17,8 @@
 //! #     fn leaf_hashes(&self, slot: Slot) -> Option<Vec<HashSum>> {
 //! #         let mut sums = vec![HashSum::default(); Leaf::PER_SLOT];
 //! #         for &token in self.0.iter().filter(|token| token.slot() == slot) {
-//! #             let hash = HashSum::of(token, &Version::default(), 0);
-//! #             sums[Leaf::of(token).index_in_slot()].add(hash);
+//! #             let hash = HashSum::for_record(token, &Version::default(), 0);
+//! #             sums[Leaf::from_token(token).index_in_slot()].add(hash);
 //! #         }
 //! #         Some(sums)
 //! #     }
@@ -34,9 +34,9 @@
 //! for _level in 0..4 {
 //!     let ours = child_digests(&n1, &SlotSet::ALL, &spans);
 //!     let theirs = child_digests(&n2, &SlotSet::ALL, &spans);
-//!     spans = differing(&spans, &ours, &theirs);
+//!     spans = differing_spans(&spans, &ours, &theirs);
 //! }
-//! assert_eq!(spans, [Span::of_leaf(Leaf(0xbeef))]);
+//! assert_eq!(spans, [Span::from_leaf(Leaf(0xbeef))]);
 //! ```
 //!
 //! Unlike in a textbook Merkle tree, a parent is the *sum* of its children's hashes. A write can

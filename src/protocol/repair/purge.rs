@@ -98,7 +98,7 @@ pub fn may_drop_orphan_register(floor: &Floor, up_to: Hlc, promised: Ballot) -> 
 /// idempotency key. If the newer state were dropped, a retry would find that result and wrongly
 /// return it. A replica cannot know whether this is the case, so it keeps its register until any
 /// such result would have expired.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq)]
 pub struct RegisterRetention {
     pub now: Hlc,
     /// A register is old enough if its last promise was made by this time. The accepted ballot is a

@@ -12,7 +12,7 @@ use a3_types::{
 };
 
 /// One change to the database.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq)]
 pub enum Mutation {
     Write {
         token: Token,
