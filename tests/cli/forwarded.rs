@@ -28,3 +28,30 @@ fn smoke_and_status_leave_another_cluster_at_the_advertised_address_alone() {
     assert!(stdout.contains("leads to another cluster"), "{stdout}");
     assert_eq!(stranger.requests(), ["GET /", "GET /"]);
 }
+
+#[test]
+fn hints_come_from_gossip_only_if_the_advertised_address_leads_elsewhere() {
+    let hints_on_n2 = ("GET /hints", 200, r#"{"node":"n2","targets":[{"node":"n3","count":7}]}"#);
+    let hints_on_n4 = ("GET /hints", 200, r#"{"node":"n4","targets":[]}"#);
+    let own_cluster = ("GET /", 200, r#"{"cluster_id":"own"}"#);
+    let other_cluster = ("GET /", 200, OTHER_CLUSTER);
+
+    for (stubs, expected) in [
+        ([own_cluster, hints_on_n2], "n2 keeps 7 for n3"),
+        ([own_cluster, hints_on_n4], "n2 keeps 1 for n3"),
+        ([other_cluster, hints_on_n2], "n2 keeps 1 for n3"),
+    ] {
+        let advertised = FakeNode::start(&stubs);
+        let member = json!({
+            "id": "n2",
+            "reachable": true,
+            "http_address": advertised.address,
+            "hints_kept": [{"node": "n3", "count": 1}],
+        });
+        let cluster = json!({"node": "n1", "cluster_id": "own", "members": [member]}).to_string();
+        let n1 = FakeNode::responding(move |_| response(200, "", cluster.as_bytes()));
+
+        let (_, stdout, stderr) = n1.run(&["hints"]);
+        assert!(stdout.contains(expected), "{stubs:?}: {stdout}{stderr}");
+    }
+}

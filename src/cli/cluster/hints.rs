@@ -1,13 +1,20 @@
 //! `a3 hints`: shows the writes that nodes keep for unreachable home replicas.
 
+use std::time::Duration;
+
 use a3_types::units::human_bytes;
 use clap::Args;
+use futures_util::future::join_all;
 use serde_json::{Value, json};
+use tokio::time::timeout;
 
 use crate::cli::CliError;
-use crate::cli::client::{Client, HostArgs, block_on, fetch};
+use crate::cli::client::{Client, Host, HostArgs, block_on, fetch};
 use crate::cli::output::{self, Output};
-use crate::rest::cluster::{ClusterBody, HintsKeptBody};
+use crate::rest::cluster::{ClusterBody, HintsBody, HintsKeptBody, MemberBody};
+
+/// How long a member has to report its hints before its gossiped counts are shown instead.
+const MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Show the writes being held for unreachable replicas.
 ///
@@ -22,13 +29,54 @@ pub(in crate::cli) struct Hints {
 
 impl Hints {
     pub(in crate::cli) fn run(self) -> Result<(), CliError> {
-        let cluster: ClusterBody = block_on(fetch(&Client::new(), &self.target.host, "/cluster"))?;
+        let cluster = block_on(fetch_with_current_hints(&self.target.host))?;
         if self.output.is_json() {
             output::print_json(&to_json(&cluster))
         } else {
             output::print_line(&render(&cluster))
         }
     }
+}
+
+/// Fetches the members, and asks each one for its hints, because gossip lags by a few seconds.
+async fn fetch_with_current_hints(host: &Host) -> Result<ClusterBody, CliError> {
+    let client = Client::new();
+    let mut cluster: ClusterBody = fetch(&client, host, "/cluster").await?;
+    if host.is_proxy() {
+        return Ok(cluster);
+    }
+
+    let peers = cluster.members.iter_mut().filter(|m| m.reachable && m.id != cluster.node);
+    let updates = peers.map(|member| async {
+        let query = query_hints(&client, host, &cluster.cluster_id, member);
+        if let Ok(Some(hints)) = timeout(MEMBER_TIMEOUT, query).await {
+            member.hints_kept = Some(hints);
+        }
+    });
+    join_all(updates).await;
+    Ok(cluster)
+}
+
+/// Returns the hints on a member, or `None` if its address does not lead to it from here.
+async fn query_hints(
+    client: &Client,
+    source: &Host,
+    cluster_id: &str,
+    member: &MemberBody,
+) -> Option<Vec<HintsKeptBody>> {
+    let host = source.for_member(&member.http_address).ok()?;
+    client.check_membership(&host, cluster_id).await.ok()?;
+    let report: HintsBody = fetch(client, &host, "/hints").await.ok()?;
+    if report.node != member.id {
+        return None;
+    }
+
+    let hints = report.targets.into_iter().map(|target| HintsKeptBody {
+        node: target.node,
+        count: target.count,
+        bytes: target.bytes,
+    });
+    Some(hints.collect())
 }
 
 /// Builds the JSON output, in which `unknown` lists the members that have not reported their hints.
