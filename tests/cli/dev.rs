@@ -249,6 +249,25 @@ fn directory_alone_determines_the_nodes_of_an_existing_cluster() {
 }
 
 #[test]
+fn ignored_replication_factor_is_reported_with_an_alternative() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path().to_str().unwrap();
+    let stderr_with_rf = |rf| {
+        let (code, _, stderr) =
+            run(&["dev", "--dir", dir, "--nodes", "2", "--rf", rf, "--", "/bin/sh", "-c", ":"]);
+        assert_eq!(code, 0, "{stderr}");
+        stderr
+    };
+
+    let created = stderr_with_rf("1");
+    assert!(!created.contains("has no effect"), "{created}");
+
+    let restarted = stderr_with_rf("2");
+    assert!(restarted.contains("--rf 2 has no effect"), "{restarted}");
+    assert!(restarted.contains("a3 replication-factor 2"), "{restarted}");
+}
+
+#[test]
 fn ignored_bind_address_is_reported_with_an_alternative() {
     // The impossible replication factor keeps the cluster from starting.
     let output = a3(&["dev", "--rf", "5"]).env("BIND_ADDR", "0.0.0.0").output().unwrap();

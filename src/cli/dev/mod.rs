@@ -182,6 +182,22 @@ impl Dev {
         Ok(requested.max(existing))
     }
 
+    /// Warns if `--rf` differs from the replication factor of an existing cluster.
+    async fn warn_if_rf_ignored(&self, cluster: &DevCluster) {
+        if let Some(requested) = self.rf
+            && let Some(dir) = &self.dir
+            && let Ok(actual) = replication_factor(cluster).await
+            && actual != requested
+        {
+            output::print_note(&format!(
+                "a3: warning: --rf {requested} has no effect, because {} already contains a \
+                 cluster with a replication factor of {actual}; to change it, use a3 \
+                 replication-factor {requested}",
+                dir.display()
+            ));
+        }
+    }
+
     fn run_cluster(self) -> Result<(), CliError> {
         let binary = crate::system::binary_path()
             .map_err(|e| CliError::Failed(format!("cannot locate the a3 binary: {e}")))?;
@@ -306,6 +322,7 @@ impl Dev {
             output::print_note(&chaos::replay_hint(seed));
         }
         let cluster = &running.get_mut().cluster;
+        self.warn_if_rf_ignored(cluster).await;
         if self.spawned_by_wrapper {
             for_command::print_cluster_variables(cluster, workspace)?;
         } else {
