@@ -64,6 +64,8 @@ def wrong_with(panel):
             yield f"no {what}"
     if not panel["fieldConfig"]["defaults"].get("unit"):
         yield "no unit"
+    if panel["type"] == "heatmap" and panel["fieldConfig"]["defaults"].get("unit") != "short":
+        yield "the cells of a heatmap are counts, so only its yAxis may have another unit"
     if panel["type"] not in KINDS:
         yield f"a panel of the kind {panel['type']}, whose types are not checked"
     if not panel.get("targets"):
