@@ -29,8 +29,8 @@ use super::request::accept::prefers;
 use super::request::query::NoParameters;
 
 /// The console's content security policy. The page may only load its own files and send requests to
-/// its own node. Trusted Types keep its scripts from inserting strings as HTML, except for the
-/// timeline diagram that `dev/stage.js` shows.
+/// its own node, apart from [`DEV_CONNECT_SOURCES`] under `a3 dev`. Trusted Types keep its scripts
+/// from inserting strings as HTML, except for the timeline diagram that `dev/stage.js` shows.
 const CONTENT_SECURITY_POLICY_VALUE: &str = "default-src 'none'; script-src 'self'; \
     style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; form-action 'none'; \
     frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types timeline";

@@ -30,7 +30,7 @@ fn render(report: &TombstonesBody) -> String {
         (0, true) => "none".to_owned(),
         (_, true) => "no member is delaying the purge: tombstones are purged after the grace \
          period (GC_GRACE).\nBy default, this takes up to another 45 minutes, or about 30 after \
-         a restart"
+         a restart, on top of the 24 hours of grace"
             .to_owned(),
         (_, false) => format!("waiting for {}", waiting.join(", ")),
     };

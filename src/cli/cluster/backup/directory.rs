@@ -92,12 +92,12 @@ impl Manifest {
         self.covered.unwrap_or(self.strict)
     }
 
-    /// Returns a warning if members were unreachable during an otherwise complete backup. Those
-    /// members may have kept accepting writes on the other side of a partition.
+    /// Returns a warning if members were unreachable or slow during an otherwise complete backup.
+    /// They may have kept accepting writes on the other side of a partition.
     pub(super) fn outage_warning(&self) -> Option<&'static str> {
         (!self.strict && self.covers_acknowledged_writes()).then_some(
-            "Some members were unreachable during the backup. Writes from that outage may be \
-             missing.",
+            "Some members were unreachable during the backup, or replied too slowly. Writes from \
+             that outage may be missing.",
         )
     }
 
