@@ -40,7 +40,11 @@ const toBase64 = (bytes) => btoa(Array.from(bytes, (byte) => String.fromCharCode
 const fromBase64 = (text) => Uint8Array.from(atob(text), (char) => char.charCodeAt(0));
 // A page without HTTPS has no `randomUUID`.
 const randomId = () => crypto.getRandomValues(new Uint32Array(4)).join("-");
-const getEnv = () => undefined;
+/**
+ * Edge runtimes, such as that of Next.js middleware, use this file and have an environment.
+ * @param {string} name
+ */
+const getEnv = (name) => globalThis.process?.env?.[name] || undefined;
 
 module.exports = {
   TIMED_OUT,

@@ -19,8 +19,14 @@ const { UndiciConnections } = require("./undici.js");
 
 const TIMED_OUT = "timed out";
 
-// A test may have replaced the globals even before this module is loaded.
-const timers = { clearTimeout, performance, setTimeout };
+// A test may have replaced the globals even before this module is loaded. Sinon also replaces the
+// exports of Node's modules, and keeps the real timers in its clock.
+const fakeClock = Object(setTimeout).clock;
+const timers = {
+  clearTimeout: fakeClock?._clearTimeout ?? clearTimeout,
+  performance: fakeClock ? { now: () => 1000 * process.uptime() } : performance,
+  setTimeout: fakeClock?._setTimeout ?? setTimeout,
+};
 
 /**
  * @param {string} origin

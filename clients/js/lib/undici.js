@@ -32,6 +32,8 @@ class Connection {
           host: options.hostname,
           port,
           noDelay: true,
+          // Node.js 18 would try only the first address of `localhost`, which may be ::1.
+          autoSelectFamily: true,
         }));
 
         const fail = (/** @type {Error} */ error) => done(error, null);

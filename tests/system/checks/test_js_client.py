@@ -12,6 +12,7 @@ import pytest
 from browser import browsing
 from cluster import ROOT, Cluster, check, conda, download, program, run, say
 from packages import node_app
+from release import COMMITS
 
 PACKAGE = pathlib.Path(ROOT, "clients", "js")
 SESSIONS, KEYV = "express-session@1.19.0", "keyv@5.6.0"
@@ -43,7 +44,14 @@ def test_calls() -> None:
 def test_held_writes() -> None:
     """The writes that follow a lost response, and slow uploads."""
     install(SESSIONS)
-    say(run("node", "--test-reporter=spec", "held-writes.test.mjs", timeout=300))
+    for name in ("held-writes", "busy-key"):
+        say(run("node", "--test-reporter=spec", f"{name}.test.mjs", timeout=300))
+
+
+def test_environments() -> None:
+    """Edge runtimes, Sinon's fake timers, and a host name with two addresses."""
+    install(SESSIONS, "esbuild@0.25.12", "@sinonjs/fake-timers@15.5.0")
+    say(run("node", "--test-reporter=spec", "environments.test.mjs", timeout=300))
 
 
 def test_fake_timers() -> None:
@@ -86,6 +94,17 @@ def test_keyv_versions(version: str) -> None:
     example = re.findall(r"## Keyv.*?```js\n(.*?)```", (PACKAGE / "README.md").read_text(), re.DOTALL)[0]
     pathlib.Path("readme.mjs").write_text(example)
     beside_cluster("node", "--test-reporter=spec", "keyv-versions.test.mjs")
+
+
+@pytest.mark.parametrize("version", ["4.5.4", "5.6.0", "6.2.0"])
+def test_keyv_upgrade(version: str) -> None:
+    """Each supported version of Keyv reads what the released clients stored."""
+    install(SESSIONS, f"keyv@{version}")
+    for release in ("0.5.0", "0.6.0"):
+        archive = os.path.abspath(f"{release}.tar")
+        run("git", "archive", "--output", archive, f"{COMMITS[release]}:clients/js", cwd=ROOT)
+        shutil.unpack_archive(archive, release)
+    beside_cluster("node", "--test-reporter=spec", "keyv-upgrade.test.mjs")
 
 
 def test_jest() -> None:
