@@ -29,6 +29,15 @@ PLANS = [
 ]
 
 
+def test_cart_stores_an_item_during_a_partition(cluster: Cluster, stores: dict[str, Store]) -> None:
+    # This comes first, because the next test takes minutes if each `add` waits for a timeout.
+    ada = Customer(cluster, stores, "ada")
+    with cluster.cut(1):
+        ada.shop(["phone"], "while n1 is cut off")
+
+    check_carts(cluster, [ada])
+
+
 def test_cart_keeps_items_from_both_sides_of_a_partition(
     cluster: Cluster, stores: dict[str, Store]
 ) -> None:
@@ -71,7 +80,9 @@ def check_carts(cluster: Cluster, customers: Iterable["Customer"]) -> None:
 
     for customer in customers:
         schedule = customer.schedule
-        for session, cart in customer.carts.items():
+        # The checkout goes first, because a device that has added items may never be used again.
+        for session in ("checkout", "laptop", "phone"):
+            cart = customer.carts[session]
             items = set(schedule.call(f"The {session}", cart.items) or ())
             added = customer.added
             outcome = f"{schedule.key} added {sorted(added)}; the {session} shows {sorted(items)}."
