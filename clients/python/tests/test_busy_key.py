@@ -16,34 +16,35 @@ SEQUENTIAL_SECONDS_MIN = DELAY * len(DRAFTS)
 
 
 @pytest.fixture
-def address(key: str) -> Iterator[str]:
-    """A slow node that has just lost its response to a write of the key."""
-    with Cluster() as cluster, a3_store.connect(cluster.addresses[0], timeout=30, attempt_timeout=3) as store:
+def cluster() -> Iterator[Cluster]:
+    """A cluster whose first node is slow, and will lose its next response."""
+    with Cluster() as cluster:
         cluster.slow(1, DELAY)
         cluster.drop(1)
+        yield cluster
+
+
+def test_puts_of_many_threads_overlap(cluster: Cluster, key: str) -> None:
+    with a3_store.connect(cluster.addresses[0], timeout=30, attempt_timeout=5) as store, ThreadPoolExecutor(32) as pool:
         store.put(key, "0")
-        yield cluster.addresses[0]
+        started_at = time.monotonic()
 
-
-def test_puts_of_many_threads_overlap(address: str, key: str) -> None:
-    started_at = time.monotonic()
-
-    with a3_store.connect(address, timeout=30) as store, ThreadPoolExecutor(32) as pool:
         versions = set(pool.map(lambda draft: store.put(key, draft), DRAFTS))
 
     assert time.monotonic() - started_at < SEQUENTIAL_SECONDS_MIN
     assert len(versions) == len(DRAFTS)
 
 
-def test_async_puts_overlap_and_the_next_write_sees_the_last(address: str, key: str) -> None:
-    async def save_and_add() -> object:
-        async with a3_store.connect_async(address, timeout=30) as store:
+def test_async_puts_overlap_and_the_next_write_sees_the_last(cluster: Cluster, key: str) -> None:
+    async def check() -> None:
+        async with a3_store.connect_async(cluster.addresses[0], timeout=30, attempt_timeout=5) as store:
+            await store.put(key, "0")
+            started_at = time.monotonic()
+
             puts = [store.put(key, draft) for draft in DRAFTS]
-            results = await asyncio.gather(*puts, store.add(key), store.put(key, "0"))
-            return results[-2]
+            *_, total, _ = await asyncio.gather(*puts, store.add(key), store.put(key, "0"))
 
-    started_at = time.monotonic()
-    total = asyncio.run(save_and_add())
+        assert total == int(DRAFTS[-1]) + 1
+        assert time.monotonic() - started_at < SEQUENTIAL_SECONDS_MIN
 
-    assert time.monotonic() - started_at < SEQUENTIAL_SECONDS_MIN
-    assert total == int(DRAFTS[-1]) + 1
+    asyncio.run(check())
