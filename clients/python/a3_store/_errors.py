@@ -9,7 +9,7 @@ class StoreError(Exception):
     """A failed request.
 
     `code` is the error code that the node returned. If there was no response, `status` is 0 and
-    `code` is `unreachable`, `untrusted` or `closed_error`.
+    `code` is `unreachable`, `untrusted` or `closed`.
     """
 
     def __init__(self, message: str, status: int = 0, code: str = "unreachable") -> None:
