@@ -14,6 +14,8 @@ const RESERVED = 155;
 const NAMES = 64, MARGIN = 110;
 /** A request counts as visible if this much of its box is. */
 const BOX_VISIBLE_MIN = 40;
+/** The height of a line of notes, and the space that notes keep so that the buttons below rarely move. */
+const NOTE_LINE = 18, NOTES_RESERVED = 72;
 const STYLE = /<style>(.*?)<\/style>/s;
 
 /** The picture is the only markup that the console parses. Its renderer escapes keys and values. */
@@ -113,10 +115,24 @@ export class Stage {
   #showNotes(left, right) {
     const hidden = new Set(this.#notes.filter(({ boxes }) => boxes.every(([start, end]) => end < left + BOX_VISIBLE_MIN || start > right - BOX_VISIBLE_MIN)));
     for (const note of this.#notes) attribute(note.part, "visibility", hidden.has(note) && "hidden");
+    this.#closeUpLegend();
 
     const boxes = [...hidden].flatMap(note => note.boxes);
     this.#unseen = this.#marks.findLast(({ note, x }) => note && boxes.some(([start, end]) => start < x && x < end));
     this.shortcut.hidden = !this.#unseen;
     text(this.shortcut, `Show ${this.#unseen?.anomaly?.replace("-", " ") ?? "note"}`);
+  }
+
+  /** Frees the space of hidden notes, of which a long timeline can have dozens. */
+  #closeUpLegend() {
+    let freed = 0;
+    for (const part of this.#legend.children) {
+      part.style.translate = `0 ${-freed}px`;
+      if (part.hasAttribute("visibility")) freed += NOTE_LINE * part.childElementCount;
+    }
+
+    const total = this.#notes.reduce((sum, { part }) => sum + NOTE_LINE * part.childElementCount, 0);
+    const cropped = Math.min(freed, Math.max(0, total - NOTES_RESERVED));
+    this.root.firstChild.style.marginBottom = `${-cropped * this.#scale}px`;
   }
 }

@@ -154,6 +154,20 @@ async fn change_is_attributed_to_the_message_that_arrived() {
 }
 
 #[tokio::test]
+async fn hint_that_arrives_after_a_repair_has_its_own_label() {
+    let recording = Recording::new();
+    recording.store(1, b"green");
+
+    let id = SubjectId::Write(version(1));
+    let subject = Subject { id, proposed: None };
+    let reply = Reaction::Kept(version(1));
+    recording.n1.record(&key(), &Observation::Sent { to: N2, kind: MessageKind::Handoff, subject });
+    recording.n2.record(&key(), &Observation::Handled { from: N1, subject: id, reply });
+
+    assert!(draw(&recording.timeline().await).contains(">late hint<"));
+}
+
+#[tokio::test]
 async fn commit_that_never_finishes_is_a_gap() {
     let recording = Recording::new();
     recording.store(1, b"blue");

@@ -152,7 +152,9 @@ impl<'a> Narrator<'a> {
                 (format!("ignores v{}", names.version_rank(version)), action)
             }
             (Reaction::Kept(kept), _) => {
-                unlabeled(format!("already has {}", names.describe_record(kept)))
+                // Without a label, a hint would seem to be part of the repair that overtook it.
+                let label = if message.kind == MessageKind::Handoff { "late hint" } else { "" };
+                (label.to_owned(), format!("already has {}", names.describe_record(kept)))
             }
             (
                 Reaction::Preempted(promised),

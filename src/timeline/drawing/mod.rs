@@ -14,7 +14,6 @@ mod palette;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::story::Fit;
 use crate::{EventKind, Story, Timeline, TimelineEvent};
 use canvas::{Canvas, Layer, escape};
 use layout::{Geometry, TOP_MARGIN};
@@ -24,23 +23,14 @@ use palette::Palette;
 
 /// If a diagram this wide is scaled to a column of 830 pixels, its smallest text is 10 pixels high.
 const COLUMN_WIDTH: f32 = 996.0;
-const SCREEN_WIDTH: f32 = 1366.0;
-/// The height that concurrent requests may take, which is enough for seven of them.
-const CLIENTS_HEIGHT_MAX: f32 = 440.0;
 
-/// Draws the story of a timeline, in as much detail as fits at a readable size.
+/// Draws the story of a timeline, which is as wide as its requests need.
 pub fn draw(timeline: &Timeline) -> String {
-    draw_story(&Story::select(timeline, measure))
+    draw_story(&Story::select(timeline, fits_column))
 }
 
-pub(crate) fn measure(story: &Story) -> Fit {
-    let geometry = Geometry::from_story(story);
-    match geometry.width() {
-        _ if geometry.nodes_top - TOP_MARGIN > CLIENTS_HEIGHT_MAX => Fit::TooLarge,
-        ..=COLUMN_WIDTH => Fit::Column,
-        ..=SCREEN_WIDTH => Fit::Screen,
-        _ => Fit::TooLarge,
-    }
+pub(crate) fn fits_column(story: &Story) -> bool {
+    Geometry::from_story(story).width() <= COLUMN_WIDTH
 }
 
 /// Draws every event of a story, however much space that takes.

@@ -6,12 +6,10 @@
 
 use std::collections::BTreeMap;
 
+use super::operations::Operation;
 use super::outline::Outline;
 use super::{Omissions, Source, Story};
 use crate::{EventKind, Timeline, TimelineEvent};
-
-/// A break takes about as much space as this many changes, so fewer are shown instead of skipped.
-const SKIPPED_CHANGES_MIN: usize = 4;
 
 /// A piece of state, in which each change replaces the previous one.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
@@ -67,9 +65,25 @@ impl Outline<'_> {
             sources.push(source);
         }
 
+        self.mark_breaks(&mut sources, is_selected);
         let omissions = Omissions::count(all_events, &sources);
         let timeline = Timeline { key: key.clone(), nodes: nodes.clone(), events };
         Story { timeline, sources, omissions }
+    }
+
+    /// Puts one break into each stretch of skipped changes or operations.
+    fn mark_breaks(&self, sources: &mut [Source], is_selected: &[bool]) {
+        let is_skipped = |owner: &Operation| !is_selected[owner.request];
+        let mut stretch_start = 0;
+        let mut is_in_break = false;
+        for source in sources {
+            let skips_operation =
+                self.owners[stretch_start..source.index].iter().flatten().any(is_skipped);
+            source.follows_break = !is_in_break && (source.is_carried || skips_operation);
+
+            stretch_start = source.index + 1;
+            is_in_break = source.is_carried;
+        }
     }
 }
 
@@ -83,7 +97,7 @@ fn add_skipped_state(events: &[TimelineEvent], is_selected: &[bool]) -> Vec<Sour
             skipped.push((State::Timeout(index), index));
         } else if is_selected[index] {
             sources.extend(net_effect(events, std::mem::take(&mut skipped)));
-            sources.push(Source { index, count: 1, duration_ms: 0, is_carried: false });
+            sources.push(Source { index, count: 1, ..Source::default() });
         } else if let Some(state) = State::changed_by(index, event) {
             skipped.push((state, index));
         }
@@ -95,12 +109,6 @@ fn add_skipped_state(events: &[TimelineEvent], is_selected: &[bool]) -> Vec<Sour
 
 /// Reduces consecutive changes to those whose effect outlasts them.
 fn net_effect(events: &[TimelineEvent], changes: Vec<(State<'_>, usize)>) -> Vec<Source> {
-    let is_carried = changes.len() >= SKIPPED_CHANGES_MIN;
-    let source = |index| Source { index, count: 1, duration_ms: 0, is_carried };
-    if !is_carried {
-        return changes.into_iter().map(|(_, index)| source(index)).collect();
-    }
-
     let mut latest = BTreeMap::new();
     for (state, index) in changes {
         let has_skipped_predecessor = latest.remove(&state).is_some();
@@ -110,6 +118,7 @@ fn net_effect(events: &[TimelineEvent], changes: Vec<(State<'_>, usize)>) -> Vec
         }
     }
 
+    let source = |index| Source { index, count: 1, is_carried: true, ..Source::default() };
     let mut sources: Vec<_> = latest.into_values().map(source).collect();
     sources.sort_unstable_by_key(|source| source.index);
     sources

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::operations::{Operation, is_read};
-use crate::{EventKind, MessageKind, TimelineEvent};
+use crate::{Cause, EventKind, MessageKind, TimelineEvent};
 
 /// When space is short, events are left out in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -18,7 +18,8 @@ pub(super) enum Importance {
     Write,
     /// A message that was lost, or that explains an anomaly or a duel between proposers.
     Trouble,
-    /// Requests, responses, faults, changes on disk, and the repairs that caused such changes.
+    /// Requests, responses, faults, changes on disk, the repairs that caused such changes, and all
+    /// messages of the latest request.
     Essential,
 }
 
@@ -37,6 +38,7 @@ pub(super) struct Purpose {
 #[derive(Clone, Copy, Default)]
 pub(super) struct Fate {
     changed_disk: bool,
+    pub(super) is_repair: bool,
     /// Whether the message or its reply was lost, or the receiver rejected or ignored it.
     went_wrong: bool,
 }
@@ -53,6 +55,8 @@ pub(super) fn fates(events: &[TimelineEvent]) -> Vec<Fate> {
             event.kind == EventKind::Received && !event.is_vote() && !event.label.is_empty();
         let fate = &mut fates[departures[index]];
         fate.changed_disk |= matches!(event.kind, EventKind::Stored | EventKind::Hinted);
+        fate.is_repair |=
+            event.is_repair() || event.cause.is_some_and(|cause| cause != Cause::Write);
         fate.went_wrong |= event.kind == EventKind::Lost || event.failed || is_ignored;
     }
     departures.into_iter().map(|departure| fates[departure]).collect()

@@ -1,11 +1,11 @@
-//! Selects the story of a timeline: its changes, faults, failures and anomalies, with their causes.
+//! Selects the story of a timeline: what remains without repetitions and routine messages.
 //!
-//! Real programs poll, retry and renew, so most of their events say nothing new. Until the story
-//! fits into a picture, it is shortened in three steps:
+//! An application's bug is usually legal for the store, so no rule can tell which requests matter.
+//! A picture therefore grows as wide as its requests need, and is shortened in only three ways:
 //!
 //! 1. Identical requests are collapsed into one, such as "GET ×20" (`operations`).
-//! 2. Messages between nodes are left out, starting with the most routine ones (`messages`).
-//! 3. Whole stretches of time are skipped, sparing the anomalies and their causes (`excerpt`).
+//! 2. Messages of older requests are left out, starting with the most routine ones (`messages`).
+//! 3. Of hundreds of different requests, the oldest are skipped (`excerpt`).
 //!
 //! However short it gets, a story stays true (`assembly`). Its events keep their order, each of
 //! them sees the same disks and faults as in the timeline, and whatever is missing is counted.
@@ -24,8 +24,12 @@ use messages::Importance;
 pub(crate) use omissions::Omissions;
 use outline::Outline;
 
-/// No readable picture has more events than this, so longer selections are not even measured.
+/// More events than this never fit into a column of text, so they are not even measured.
 const MEASURED_EVENTS_MAX: usize = 400;
+/// A picture with more events than this omits older messages, to keep the console responsive.
+const DETAILED_EVENTS_MAX: usize = 1000;
+/// Two identical requests are more likely a race between two clients than a loop.
+const PICTURE_REPETITIONS_MIN: usize = 3;
 /// Text has space to spare, so it collapses only runs that are too long to type by hand.
 const TEXT_REPETITIONS_MIN: usize = 5;
 
@@ -39,7 +43,7 @@ pub struct Story {
     pub(crate) omissions: Omissions,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(crate) struct Source {
     /// The event's index in the complete timeline.
     pub(crate) index: usize,
@@ -49,51 +53,32 @@ pub(crate) struct Source {
     pub(crate) duration_ms: u64,
     /// Whether the event lies in a skipped stretch of time, and only carries its effect forward.
     pub(crate) is_carried: bool,
-}
-
-/// How much space a story takes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Fit {
-    /// It is legible in a column of text. This is worth leaving out messages, but not requests.
-    Column,
-    Screen,
-    TooLarge,
+    /// Whether a break before the event marks skipped requests or changes.
+    pub(crate) follows_break: bool,
 }
 
 impl Story {
-    /// Returns the most detailed story that fits, according to `measure`.
-    pub(crate) fn select(timeline: &Timeline, measure: impl Fn(&Self) -> Fit) -> Self {
-        let uncollapsed = Outline::uncollapsed(timeline);
-        let collapsed = Outline::collapsed(timeline, 3);
-        let tightly_collapsed = Outline::tightly_collapsed(timeline);
-        let fit = |outline: &Outline<'_>, is_selected: &[bool]| {
-            if is_selected.iter().filter(|is_selected| **is_selected).count() > MEASURED_EVENTS_MAX
-            {
-                return Fit::TooLarge;
-            }
-            measure(&outline.assemble(is_selected))
-        };
-
-        let attempts = [
-            (&uncollapsed, Importance::Routine, Fit::Column),
-            (&collapsed, Importance::Acknowledgment, Fit::Column),
-            (&collapsed, Importance::Read, Fit::Column),
-            (&collapsed, Importance::Write, Fit::Column),
-            (&tightly_collapsed, Importance::Write, Fit::Column),
-            (&tightly_collapsed, Importance::Trouble, Fit::Column),
-            (&tightly_collapsed, Importance::Write, Fit::Screen),
-            (&tightly_collapsed, Importance::Trouble, Fit::Screen),
-            (&tightly_collapsed, Importance::Essential, Fit::Screen),
-        ];
-        for (outline, importance_min, space) in attempts {
-            let is_selected = outline.select(importance_min);
-            if fit(outline, &is_selected) <= space {
-                return outline.assemble(&is_selected);
+    /// Returns the most detailed story that fits into a column of text, or else one that scrolls.
+    pub(crate) fn select(timeline: &Timeline, fits_column: impl Fn(&Self) -> bool) -> Self {
+        if timeline.events.len() <= MEASURED_EVENTS_MAX {
+            let story = Self::complete(timeline);
+            if fits_column(&story) {
+                return story;
             }
         }
 
-        let fits = |is_selected: &[bool]| fit(&tightly_collapsed, is_selected) <= Fit::Screen;
-        tightly_collapsed.assemble(&excerpt::select(&tightly_collapsed, &fits))
+        let outline = Outline::collapsed(timeline, PICTURE_REPETITIONS_MIN);
+        let story_with = |importance| outline.assemble(&excerpt::select(&outline, importance));
+        let scrolling = story_with(Importance::Write);
+        if scrolling.sources.len() > DETAILED_EVENTS_MAX {
+            return story_with(Importance::Essential);
+        }
+
+        [Importance::Acknowledgment, Importance::Read, Importance::Write, Importance::Trouble]
+            .into_iter()
+            .map(story_with)
+            .find(|story| story.sources.len() <= MEASURED_EVENTS_MAX && fits_column(story))
+            .unwrap_or(scrolling)
     }
 
     /// Returns a story with every event.

@@ -2,7 +2,8 @@
 //!
 //! The recording does not identify clients, so operations are identical if they send the same
 //! request to the same node and have the same outcome. Other requests may come in between, which
-//! lets several clients poll at once. Two successful writes always differ in their versions.
+//! lets several clients poll at once. Two successful writes differ in their versions, so they are
+//! identical only if they renew the same lease.
 
 use std::collections::BTreeMap;
 
@@ -74,49 +75,34 @@ pub(super) fn pair(events: &[TimelineEvent]) -> Vec<Operation> {
     responses.into_iter().map(operation).collect()
 }
 
-/// Removes the retries that impatient clients sent while an earlier attempt was still under way,
-/// except for one that was the first to report the write's success.
-pub(super) fn without_hedges(events: &[TimelineEvent], operations: &[Operation]) -> Vec<Operation> {
-    let mut first_success = BTreeMap::new();
-    for operation in operations.iter().filter(|operation| !events[operation.end()].failed) {
-        if let Some(rank) = operation.written_rank(events) {
-            first_success.entry(rank).or_insert(operation.request);
+/// Finds the leases that were renewed: values with a TTL that were written again before it ran out.
+/// Maps the rank of each of their versions to the rank of the first one.
+fn renewed_leases(events: &[TimelineEvent]) -> BTreeMap<usize, usize> {
+    // In reverse, so that the first copy of each version takes precedence.
+    let expiring: BTreeMap<_, _> = events
+        .iter()
+        .rev()
+        .filter(|event| event.kind == EventKind::Stored && event.expires_at_ms.is_some())
+        .filter_map(|event| Some((event.rank?, event)))
+        .collect();
+
+    let mut leases = BTreeMap::new();
+    for (&rank, record) in &expiring {
+        if let Some(next) = expiring.get(&(rank + 1))
+            && next.short_value == record.short_value
+            && Some(next.at_ms) < record.expires_at_ms
+        {
+            let first = *leases.entry(rank).or_insert(rank);
+            leases.insert(rank + 1, first);
         }
     }
-
-    let mut remaining = Vec::new();
-    let mut busy_until = BTreeMap::new();
-    for &operation in operations {
-        let request = &events[operation.request];
-        let busy_until = busy_until.entry(contents(request)).or_insert(0);
-        let is_hedge = request.retry && operation.request < *busy_until;
-        *busy_until = operation.end().max(*busy_until);
-
-        let success = operation.written_rank(events).and_then(|rank| first_success.get(&rank));
-        let is_news =
-            success == Some(&operation.request) || operation.remarked_event(events).is_some();
-        if !is_hedge || is_news {
-            remaining.push(operation);
-        }
-    }
-    remaining
+    leases
 }
 
-/// Finds the versions that repeat the previous value, as the renewal of a lease does. Maps the rank
-/// of each to the rank that introduced the value.
-pub(super) fn renewals(events: &[TimelineEvent]) -> BTreeMap<usize, usize> {
-    let stored = events.iter().filter(|event| event.kind == EventKind::Stored);
-    let values: BTreeMap<_, _> =
-        stored.filter_map(|event| Some((event.rank?, event.short_value.as_ref()?))).collect();
-
-    let mut originals = BTreeMap::new();
-    for (&rank, value) in &values {
-        let previous = rank.saturating_sub(1);
-        if values.get(&previous) == Some(value) {
-            originals.insert(rank, originals.get(&previous).copied().unwrap_or(previous));
-        }
-    }
-    originals
+/// Removes the number from a condition such as `if v7`, which changes with every renewal.
+fn without_expected_version(label: &str) -> String {
+    let Some((action, rest)) = label.rsplit_once(" if v") else { return label.to_owned() };
+    format!("{action} if v{}", rest.trim_start_matches(char::is_numeric))
 }
 
 /// Collapses every run of at least `repetitions_min` identical operations into one.
@@ -161,7 +147,7 @@ impl Run {
 }
 
 fn find_runs(events: &[TimelineEvent], operations: &[Operation]) -> Vec<Run> {
-    let renewals = renewals(events);
+    let leases = renewed_leases(events);
     let heals: Vec<_> =
         (0..events.len()).filter(|index| events[*index].kind == EventKind::Healed).collect();
 
@@ -170,10 +156,15 @@ fn find_runs(events: &[TimelineEvent], operations: &[Operation]) -> Vec<Run> {
     let mut latest_run = BTreeMap::new();
     for &operation in operations {
         let request = &events[operation.request];
-        let signature = (&request.node, contents(request), &request.level, &request.note);
-        let outcome = Outcome::new(events, operation, &renewals, &heals);
+        let (label, value) = contents(request);
+        let label = match operation.written_rank(events) {
+            Some(_) => without_expected_version(label),
+            None => label.to_owned(),
+        };
+        let signature = (&request.node, label, value, &request.level, &request.note);
+        let outcome = Outcome::new(events, operation, &leases, &heals);
 
-        let run = run_by_outcome.entry((signature, outcome)).or_insert(runs.len());
+        let run = run_by_outcome.entry((signature.clone(), outcome)).or_insert(runs.len());
         if runs.get(*run).is_none_or(|run| !run.is_open_to(operation.request, events, &heals)) {
             *run = runs.len();
             runs.push(Run { members: Vec::new(), closed_at: usize::MAX });
@@ -209,28 +200,26 @@ impl<'a> Outcome<'a> {
     fn new(
         events: &'a [TimelineEvent],
         operation: Operation,
-        renewals: &BTreeMap<usize, usize>,
+        leases: &BTreeMap<usize, usize>,
         heals: &[usize],
     ) -> Self {
         let response = &events[operation.end()];
 
-        // To a client that waits for a lock, it makes no difference how often the holder renews it.
-        let (rank, detail) = match response.rank {
-            Some(rank) if response.status == Some(412) => {
-                (renewals.get(&rank).copied().or(Some(rank)), None)
-            }
-            rank => (rank, response.detail.as_deref()),
-        };
+        // All versions of a lease count as one, so the texts that name them are not compared.
+        let lease = response.rank.and_then(|rank| leases.get(&rank).copied());
+        let label = if lease.is_some() { "" } else { response.label.as_str() };
+        let detail =
+            response.detail.as_deref().filter(|_| lease.is_none() || response.status != Some(412));
         let earlier_heals = heals.partition_point(|heal| *heal < operation.request);
 
         Self {
             status: response.status,
-            label: &response.label,
+            label,
             value_name: events[operation.request].short_value.as_deref(),
             note: response.note.as_deref(),
             is_strict: response.strict,
             detail,
-            rank,
+            rank: lease.or(response.rank),
             outage: is_failure(response).then_some(earlier_heals),
         }
     }

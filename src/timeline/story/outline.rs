@@ -28,13 +28,6 @@ impl<'a> Outline<'a> {
         )
     }
 
-    /// Collapses even pairs of identical operations, and leaves out hedged requests.
-    pub(super) fn tightly_collapsed(timeline: &'a Timeline) -> Self {
-        let events = &timeline.events;
-        let operations = operations::without_hedges(events, &operations::pair(events));
-        Self::new(timeline, operations::collapse(events, &operations, 2))
-    }
-
     fn new(timeline: &'a Timeline, operations: Vec<Operation>) -> Self {
         let events = &timeline.events;
         let uncollapsed = operations::pair(events);
@@ -46,6 +39,7 @@ impl<'a> Outline<'a> {
         let requests = messages::owners(events, &uncollapsed);
         let fates = messages::fates(events);
         let purposes = purposes(events, &uncollapsed, &operation_at);
+        let latest = uncollapsed.last();
 
         let mut outline = Self { timeline, operations, owners: Vec::new(), importance: Vec::new() };
         for (index, event) in events.iter().enumerate() {
@@ -53,13 +47,20 @@ impl<'a> Outline<'a> {
             outline.owners.push(owner.copied());
 
             let purpose = requests[index].and_then(|request| purposes.get(&request).copied());
+            let purpose = purpose.unwrap_or_default();
+            // A break stands for the changes that collapsed renewals make on the disks.
+            let is_renewal = purpose.is_repeated && purpose.has_written;
+            let serves_latest = latest.is_some_and(|latest| {
+                requests[index] == Some(latest.request)
+                    || (latest.request..latest.end()).contains(&index)
+            });
+
             outline.importance.push(match event.kind {
-                EventKind::Request | EventKind::Response if !operation_at.contains_key(&index) => {
-                    Importance::Repeated
-                }
-                _ if event.is_message() => {
-                    messages::importance(event, fates[index], purpose.unwrap_or_default())
-                }
+                _ if operation_at.contains_key(&index) => Importance::Essential,
+                EventKind::Request | EventKind::Response => Importance::Repeated,
+                _ if serves_latest => Importance::Essential,
+                _ if is_renewal && !fates[index].is_repair => Importance::Repeated,
+                _ if event.is_message() => messages::importance(event, fates[index], purpose),
                 _ => Importance::Essential,
             });
         }

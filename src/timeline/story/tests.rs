@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use proptest::prelude::*;
 
 use super::*;
-use crate::drawing::measure;
+use crate::drawing::fits_column;
 use crate::{Anomaly, EventKind, MessageKind, draw, draw_story};
 
 const NODES: usize = 3;
@@ -21,6 +21,7 @@ fn event(kind: EventKind, node: usize) -> TimelineEvent {
 fn record(kind: EventKind, node: usize, rank: usize) -> TimelineEvent {
     TimelineEvent {
         value: Some(format!("value{rank}")),
+        short_value: Some(format!("value{rank}")),
         version: Some(rank.to_string()),
         rank: Some(rank),
         ..event(kind, node)
@@ -95,6 +96,29 @@ impl Cluster {
         self
     }
 
+    /// Writes a value that need not be new, with a label such as `PUT ada if v3`.
+    fn put_value(&mut self, label: &str, expires_at_ms: Option<u64>) -> &mut Self {
+        let request = self.events.len();
+        self.put(0);
+
+        self.events[request].label = label.into();
+        for event in &mut self.events[request..] {
+            event.short_value = label.split(' ').nth(1).map(str::to_owned);
+            event.expires_at_ms = expires_at_ms;
+        }
+        self
+    }
+
+    fn renew(&mut self) -> &mut Self {
+        self.put_value(&format!("PUT ada if v{}", self.newest_rank), Some(1000))
+    }
+
+    fn rejected_put(&mut self, node: usize) -> &mut Self {
+        let response = TimelineEvent { status: Some(412), ..event(EventKind::Response, node) };
+        self.begin(node, format!("PUT rejected{}", self.events.len()), response);
+        self
+    }
+
     fn vote(&mut self, label: &str, failed: bool) -> &mut Self {
         let vote = TimelineEvent { label: label.into(), failed, ..event(EventKind::Received, 1) };
         self.send(0, MessageKind::Prepare, vote);
@@ -129,7 +153,7 @@ impl Cluster {
     }
 
     fn story(&self) -> Story {
-        Story::select(&self.timeline(), measure)
+        Story::select(&self.timeline(), fits_column)
     }
 }
 
@@ -162,7 +186,7 @@ fn concurrent_polls_collapse_by_node_and_outcome() {
     let expected = [("GET", 2000), ("GET", 1000), ("PUT value1", 1), ("GET", 10_000), ("GET", 30)];
     assert_eq!(requests(&cluster.story()), expected);
     assert_eq!(requests(&Story::without_repetitions(&cluster.timeline())), expected);
-    assert_eq!(measure(&cluster.story()), Fit::Column);
+    assert!(fits_column(&cluster.story()));
 }
 
 #[test]
@@ -176,25 +200,74 @@ fn repetition_ends_when_the_outcome_changes() {
 }
 
 #[test]
-fn retries_are_left_out_only_if_they_overlap_an_earlier_attempt() {
-    let mut cluster = Cluster::default();
-    cluster.put(0);
-    for attempt in 0..20 {
-        if attempt == 19 {
-            cluster.respond();
-        }
-        let replay = record(EventKind::Response, 1, 1);
-        let response = TimelineEvent { status: Some(200), label: attempt.to_string(), ..replay };
-        cluster.begin(1, "PUT value1".into(), response);
-        cluster.events.last_mut().unwrap().retry = true;
-    }
-    cluster.respond();
+fn latest_request_keeps_all_its_messages() {
+    for (rounds, reads) in [(7, 1), (7, 5), (300, 1)] {
+        let mut cluster = Cluster::default();
+        cluster.repeat(rounds, |cluster| cluster.put(0).get(0));
+        cluster.repeat(reads, |cluster| cluster.get(1));
 
-    assert_eq!(requests(&cluster.story()), [("PUT value1", 1); 2]);
+        let kinds = Vec::from_iter(cluster.story().events().map(|(event, _)| event.kind));
+        let read = [EventKind::Sent, EventKind::Received, EventKind::Reply, EventKind::Response];
+        assert!(kinds.ends_with(&read), "{rounds} rounds, {reads} reads");
+    }
 }
 
 #[test]
-fn long_values_with_the_same_label_are_neither_repetitions_nor_hedges() {
+fn every_round_of_lost_updates_is_drawn() {
+    for expires_at_ms in [None, Some(1000)] {
+        let mut cluster = Cluster::default();
+        let mut expected = Vec::new();
+        for put in ["PUT 9", "PUT 8", "PUT 7", "PUT 6", "PUT 5"] {
+            cluster.repeat(2, |cluster| cluster.get(0));
+            cluster.put_value(put, expires_at_ms).respond();
+            cluster.put_value(put, expires_at_ms).respond();
+            expected.extend([("GET", 1), ("GET", 1), (put, 1), (put, 1)]);
+        }
+
+        assert_eq!(requests(&cluster.story()), expected);
+    }
+}
+
+#[test]
+fn hundred_different_requests_have_no_gap() {
+    let mut cluster = Cluster::default();
+    cluster.repeat(50, |cluster| cluster.put(0).get(1));
+
+    assert_eq!(requests(&cluster.story()).len(), 100);
+    assert!(!draw(&cluster.timeline()).contains("events skipped"));
+}
+
+#[test]
+fn renewals_and_polls_of_a_lease_collapse() {
+    let mut cluster = Cluster::default();
+    cluster.repeat(300, |cluster| cluster.renew().get(1));
+
+    assert_eq!(requests(&cluster.story()), [("PUT ada if v0", 300), ("GET", 300)]);
+    assert!(fits_column(&cluster.story()));
+}
+
+#[test]
+fn same_value_is_no_renewal_without_a_running_ttl() {
+    for expires_at_ms in [None, Some(0)] {
+        let mut cluster = Cluster::default();
+        for _ in 0..20 {
+            cluster.put_value("PUT ada", expires_at_ms).respond();
+        }
+
+        assert_eq!(requests(&cluster.story()), [("PUT ada", 1); 20]);
+    }
+}
+
+#[test]
+fn skipped_writes_are_marked_even_if_they_changed_no_disk() {
+    let mut cluster = Cluster::default();
+    cluster.repeat(201, |cluster| cluster.rejected_put(0));
+
+    assert!(draw(&cluster.timeline()).contains("events skipped"));
+}
+
+#[test]
+fn long_values_with_the_same_label_are_not_repetitions() {
     let mut cluster = Cluster::default();
     for _ in 0..10 {
         for name in ["long…ada", "long…bob"] {
@@ -203,12 +276,11 @@ fn long_values_with_the_same_label_are_neither_repetitions_nor_hedges() {
 
             let request = cluster.events.last_mut().unwrap();
             request.short_value = Some(name.into());
-            request.retry = true;
         }
         cluster.respond();
     }
 
-    let operations = Outline::tightly_collapsed(&cluster.timeline()).operations;
+    let operations = Outline::collapsed(&cluster.timeline(), 2).operations;
     assert_eq!(Vec::from_iter(operations.iter().map(|operation| operation.count)), [10, 10]);
 }
 
@@ -267,6 +339,7 @@ fn contested_round_outlasts_uncontested_ones() {
     let mut cluster = Cluster::default();
     cluster.repeat(5, |cluster| cluster.put(0).vote("P1", false).vote("P2", false));
     cluster.put(0).vote("P4", false).vote("×3", true).respond();
+    cluster.get(0).respond();
 
     let events = cluster.story().timeline.events;
     let votes = events.iter().filter(|event| event.is_vote()).map(|event| &event.label);
@@ -276,18 +349,18 @@ fn contested_round_outlasts_uncontested_ones() {
 #[test]
 fn excerpt_shows_an_old_anomaly_with_its_cause_and_the_latest_request() {
     let mut cluster = Cluster::default();
-    cluster.repeat(50, |cluster| cluster.put(0));
+    cluster.repeat(250, |cluster| cluster.put(0));
     for _ in 0..2 {
         cluster.toggle_cut(2);
         cluster.put(0).respond();
         cluster.get(2).respond();
         cluster.toggle_cut(2);
-        cluster.repeat(50, |cluster| cluster.put(0));
+        cluster.repeat(250, |cluster| cluster.put(0));
     }
 
     let svg = draw(&cluster.timeline());
     for text in
-        ["n3 is cut off", "PUT value102", "STALE READ (1)", "PUT value152", "events skipped"]
+        ["n3 is cut off", "PUT value502", "STALE READ (1)", "PUT value752", "events skipped"]
     {
         assert!(svg.contains(&format!(">{text}</text>")), "{text}");
     }
@@ -302,7 +375,7 @@ fn band_expires_only_if_its_record_outlives_the_deadline() {
         cluster.toggle_cut(2);
         cluster.put(0).respond();
         cluster.get(2).respond();
-        cluster.repeat(50, |cluster| cluster.put(0));
+        cluster.repeat(250, |cluster| cluster.put(0));
         for (at_ms, event) in (0..).zip(&mut cluster.events) {
             event.at_ms = at_ms;
             event.expires_at_ms = Some(at_ms + lifetime_ms);
@@ -310,17 +383,6 @@ fn band_expires_only_if_its_record_outlives_the_deadline() {
 
         assert_eq!(draw(&cluster.timeline()).contains(">expired<"), expires);
     }
-}
-
-#[test]
-fn six_writes_of_long_values_fit_a_screen() {
-    let mut cluster = Cluster::default();
-    cluster.repeat(6, |cluster| cluster.put(0));
-    for event in &mut cluster.events {
-        event.short_value = Some("grün".repeat(8));
-    }
-
-    assert_eq!(requests(&cluster.story()).len(), 6);
 }
 
 #[test]
@@ -412,9 +474,28 @@ fn assert_accounted_for(
     }
 }
 
-fn timelines() -> impl Strategy<Value = Timeline> {
-    let step = (0..12, 0..NODES, prop::bool::weighted(0.7));
-    prop::collection::vec(step, 0..70).prop_map(|steps| {
+/// Whether the picture has a break where the event at `index` would be.
+fn is_in_break(story: &Story, index: usize) -> bool {
+    let (before, after) =
+        story.sources.split_at(story.sources.partition_point(|source| source.index < index));
+    let carried = before.iter().rev().take_while(|source| source.is_carried);
+    carried.chain(after.first()).any(|source| source.follows_break)
+}
+
+/// Whether the request at `index` lies within a drawn box that counts requests like it.
+fn is_in_repetition(timeline: &Timeline, story: &Story, index: usize) -> bool {
+    operations::pair(&story.timeline.events).into_iter().any(|drawn| {
+        let first = story.sources[drawn.request];
+        first.count > 1
+            && (first.index..story.sources[drawn.end()].index).contains(&index)
+            && timeline.events[first.index].short_value == timeline.events[index].short_value
+            && !operations::is_read(&timeline.events[first.index])
+    })
+}
+
+fn timelines(steps_max: usize) -> impl Strategy<Value = Timeline> {
+    let step = (0..15, 0..NODES, prop::bool::weighted(0.7));
+    prop::collection::vec(step, 0..steps_max).prop_map(|steps| {
         let mut cluster = Cluster::default();
         cluster.put(0).respond();
         for (action, node, responds) in steps {
@@ -425,6 +506,9 @@ fn timelines() -> impl Strategy<Value = Timeline> {
                 4 => _ = cluster.vote("P1", node == 0),
                 5 => cluster.repeat(6, |cluster| cluster.get(2)),
                 6..9 => _ = cluster.put(node),
+                9 => cluster.repeat(4, Cluster::renew),
+                10 => _ = cluster.put_value("PUT same", None),
+                11 => _ = cluster.rejected_put(node),
                 _ => _ = cluster.get(node),
             }
             if responds {
@@ -439,13 +523,30 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
 
     #[test]
-    fn story_fits_and_stays_true(timeline in timelines()) {
+    fn every_write_is_drawn_or_counted_or_in_a_marked_gap(timeline in timelines(500)) {
+        let story = Story::select(&timeline, fits_column);
+        let drawn: BTreeSet<_> = story.sources.iter().map(|source| source.index).collect();
+        let operations = operations::pair(&timeline.events);
+
+        for index in operations.iter().map(|operation| operation.request) {
+            if !operations::is_read(&timeline.events[index]) && !drawn.contains(&index) {
+                assert!(is_in_break(&story, index) || is_in_repetition(&timeline, &story, index));
+            }
+        }
+        if operations.len() <= 200 {
+            let counted: usize = requests(&story).iter().map(|(_, count)| count).sum();
+            assert_eq!(counted, operations.len());
+        }
+        assert_order_and_state_are_kept(&timeline, &story);
+    }
+
+    #[test]
+    fn story_stays_true(timeline in timelines(70)) {
         let is_anomaly = |event: &TimelineEvent| event.anomaly.is_some();
         let is_fault = |event: &TimelineEvent| event.kind == EventKind::Fault;
         let is_request = |event: &TimelineEvent| event.kind == EventKind::Request;
 
-        let selected = Story::select(&timeline, measure);
-        assert!(measure(&selected) <= Fit::Screen);
+        let selected = Story::select(&timeline, fits_column);
         assert_eq!(
             selected.timeline.events.iter().any(is_anomaly),
             timeline.events.iter().any(is_anomaly)

@@ -438,7 +438,7 @@ def test_node_names() -> None:
     """The lesson on Paxos names the key's real proposer in its text and in its commands."""
     with dev_cluster("--rf", str(NODES)) as dev, browsing() as browser:
         page = opened(browser, f"{dev.url(1)}/#learn/17")
-        proposer, _, acceptor = page.request.get(f"{dev.url(1)}/cluster/placement?key=seats").json()["home_replicas"]
+        proposer, _, acceptor = page.request.get(f"{dev.url(1)}/cluster/placement?key=tickets").json()["home_replicas"]
         slide = page.locator(".slide")
 
         check(passes(slide), "the first step passes")
@@ -449,6 +449,24 @@ def test_node_names() -> None:
         slide.get_by_text(f"--host {proposer}").wait_for()
         slide.get_by_text(f"grep {acceptor}").wait_for()
         check(passes(slide), f"after a reload, the next step runs with {proposer} and {acceptor}")
+
+
+def test_verdict() -> None:
+    """In a low window, a long step does not push the timeline's requests and their verdicts under the header."""
+    with dev_cluster("--rf", str(NODES)) as dev, browsing() as browser:
+        page = opened(browser, f"{dev.url(1)}/#learn/8", viewport={"width": 1366, "height": 680})
+        slide = page.locator(".slide")
+
+        for step in dev.ask({"do": "lessons"})[7]["steps"]:
+            if step.get("question"):
+                slide.locator(".guess button").first.click()
+            check(passes(slide), "the step passes")
+
+            if step.get("question"):
+                screenshot(page, "learn-verdict.png")
+                header = page.locator(".top").bounding_box()
+                check(page.locator(".beside .stage").bounding_box()["y"] >= header["height"], "its timeline is below the header")
+            slide.locator(".primary").click()
 
 
 def test_views(options: argparse.Namespace) -> None:
@@ -518,8 +536,9 @@ def test_long_timeline() -> None:
         footnote.wait_for()
         legible(page, "long")
 
+        check(drawn(page, "sends PUT shade").count() == 30, "every write is drawn")
         press(page, "All events")
-        wait_until("every write is drawn", lambda: drawn(page, "sends PUT shade").count() == 30, DEADLINE)
+        wait_until("older messages are drawn", lambda: drawn(page, "gets an acknowledgment").count() >= 30, DEADLINE)
         browser.check_quiet(dev.url(1))
 
 

@@ -1,4 +1,4 @@
-"""The timelines of programs that poll, lock and retry fit a laptop's screen, and still tell their story.
+"""The timelines of programs that poll, lock and retry collapse their repetitions, and hide no other request.
 
 Leaves each picture and its JSON under target/scripts/, as picture-KEY.svg and picture-KEY.json.
 """
@@ -6,6 +6,7 @@ Leaves each picture and its JSON under target/scripts/, as picture-KEY.svg and p
 import argparse
 import contextlib
 import itertools
+import json
 import os
 import pathlib
 import random
@@ -18,7 +19,7 @@ from concurrent.futures import ThreadPoolExecutor
 from xml.etree import ElementTree
 
 import pytest
-from cluster import WORK, note, wait_until
+from cluster import WORK, note, run, wait_until
 from dev_cluster import DevCluster, dev_cluster
 
 SCREEN_WIDTH = 1366
@@ -32,7 +33,7 @@ def dev() -> Iterator[DevCluster]:
         yield cluster
 
 
-def check_picture(dev: DevCluster, key: str, *patterns: str) -> str:
+def check_picture(dev: DevCluster, key: str, *patterns: str, may_scroll: bool = False) -> str:
     """Checks that the picture fits the screen and that its visible text matches the patterns. Returns that text."""
     for extension in ("json", "svg"):
         pathlib.Path(WORK, f"picture-{key}.{extension}").write_text(dev.dev("timeline", key, "-o", extension))
@@ -40,7 +41,7 @@ def check_picture(dev: DevCluster, key: str, *patterns: str) -> str:
     text = " ".join((label.text or "").strip() for label in picture.findall(".//{*}text"))
 
     note(f"{key}: {picture.attrib['width']} by {picture.attrib['height']} px")
-    assert int(picture.attrib["width"]) <= SCREEN_WIDTH
+    assert may_scroll or int(picture.attrib["width"]) <= SCREEN_WIDTH
     for pattern in patterns:
         assert re.search(pattern, text), text
     return text
@@ -138,6 +139,44 @@ def test_lease(dev: DevCluster) -> None:
     check_picture(dev, "leader", "PUT ada", "PUT bob", "expired", "412")
 
 
+@pytest.mark.parametrize("method", ["PATCH", "PUT"])
+def test_renewals(dev: DevCluster, method: str) -> None:
+    """The renewals of a lease collapse, as do the attempts of a rival."""
+    path = "/kv/renewed?ttl=60s"
+    condition = acquire(dev, "n1", path, "ada")
+    for _ in range(30):
+        renewal = dev.ask("n1", method, path, "ada" if method == "PUT" else None, condition)
+        condition = {"If-Match": renewal.headers["ETag"]}
+        assert not dev.ask("n2", "PUT", path, "bob", {"If-None-Match": "*"}).ok
+
+    check_picture(dev, "renewed", r"(PATCH|PUT ada) \u00d730", r"PUT bob \u00d730")
+
+
+def test_lost_updates(dev: DevCluster) -> None:
+    """All 100 requests of two racing clients are drawn, and a final read asks its replicas."""
+    assert dev.ask("n1", "PUT", "/kv/seats", "50").ok
+    for _ in range(25):
+        counts = [int(dev.ask("n1", "GET", "/kv/seats").body) for _ in range(2)]
+        for count in counts:
+            assert dev.ask("n1", "PUT", "/kv/seats", str(count - 1)).ok
+    assert dev.ask("n2", "GET", "/kv/seats?consistency=all").ok
+
+    text = check_picture(dev, "seats", may_scroll=True)
+    assert re.findall("GET|PUT", text) == ["PUT", *["GET", "GET", "PUT", "PUT"] * 25, "GET"]
+    assert "events skipped" not in text
+    assert "n2 sends a read to n3" in dev.dev("timeline", "seats", "-o", "svg")
+
+
+def test_paxos_lesson(dev: DevCluster) -> None:
+    """The lesson on Paxos begins with a plain round, which no ballot of an earlier lesson disturbs."""
+    run(dev.binary, "learn", "--check", "--dir", str(dev.directory), "14", "17")
+
+    key = json.loads(dev.dev("timeline", "-o", "json"))[0]["key"]
+    before_duel = itertools.takewhile(lambda event: event["kind"] != "fault", dev.events(key))
+    votes = {event["label"] for event in before_duel if event["kind"] == "received" and event["message"] in ("prepare", "accept")}
+    assert votes == {"P1", "A1"}
+
+
 def test_retry(dev: DevCluster) -> None:
     """The response to an increment is lost, and the client retries at another node."""
     path = "/kv/visits?add=1"
@@ -168,7 +207,7 @@ def test_chaos(options: argparse.Namespace) -> None:
 
         list(pool.map(client, range(3)))
 
-        text = check_picture(dev, "price", r"Not shown: .*\d+ requests")
+        text = check_picture(dev, "price", r"Not shown: .*\d+ requests", may_scroll=True)
         if any("anomaly" in event for event in dev.events("price")):
             contradicted = re.findall(r"(?:STALE READ:|was written after) (\d+) ", text)
             assert any(f"PUT {value}" in text for value in contradicted), text

@@ -26,7 +26,7 @@ pub(super) struct TimelineArgs {
     /// Start at this Unix time, in milliseconds, or this long ago, such as 10s.
     #[arg(long, value_name = "TIME", value_parser = parse_since)]
     since: Option<u64>,
-    /// Show every event, instead of collapsing repetitions and fitting the diagram to a screen.
+    /// Show every event, instead of collapsing repetitions and leaving out older messages.
     #[arg(long)]
     all: bool,
     /// Cluster directory [default: A3_DEV_DIR, or the directory of the cluster that was started

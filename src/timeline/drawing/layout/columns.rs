@@ -36,6 +36,9 @@ pub(super) fn place<'a>(story: &'a Story, geometry: &mut Geometry<'a>) {
     };
 
     for (index, source) in story.sources.iter().enumerate() {
+        if source.follows_break {
+            cursor.place_break_before(index);
+        }
         if source.is_carried {
             cursor.place_carried_event(index);
         } else {
@@ -86,8 +89,11 @@ impl<'a> Cursor<'a, '_> {
         for (track, _) in &widths {
             self.move_past_label(node, *track);
         }
-        // A caption would hide the arrowhead of a request that arrives right after it.
-        if event.kind == EventKind::Request {
+        // A caption would hide the arrowhead of a request that arrives right after it, and would
+        // seem to name a hint that leaves from beneath it.
+        let sends_hint =
+            event.kind == EventKind::Sent && event.message == Some(MessageKind::Handoff);
+        if event.kind == EventKind::Request || sends_hint {
             self.move_past_label(node, Track::Caption);
         }
 
@@ -103,19 +109,19 @@ impl<'a> Cursor<'a, '_> {
         self.put_here(index, widths);
     }
 
+    fn place_break_before(&mut self, index: usize) {
+        let sources = &self.story.sources;
+        self.x = self.end_of_labels().max(self.x + if index == 0 { 4.0 } else { 18.0 });
+
+        // A fault that ends during the break still needs space for its text.
+        for carried in (index..sources.len()).take_while(|next| sources[*next].is_carried) {
+            self.move_past_cause(&self.events[carried]);
+        }
+        self.geometry.break_x.push(self.x - 2.0);
+    }
+
     /// Places an event from a skipped stretch of time. All of them start right at its break.
     fn place_carried_event(&mut self, index: usize) {
-        let sources = &self.story.sources;
-        if index == 0 || !sources[index - 1].is_carried {
-            self.x = self.end_of_labels().max(self.x + if index == 0 { 4.0 } else { 18.0 });
-
-            // A fault that ends during the break still needs space for its text.
-            for carried in (index..sources.len()).take_while(|next| sources[*next].is_carried) {
-                self.move_past_cause(&self.events[carried]);
-            }
-            self.geometry.break_x.push(self.x - 2.0);
-        }
-
         let mut widths = label_widths(&self.events[index]);
         widths.retain(|(track, _)| *track != Track::Caption);
         self.put_here(index, widths);
