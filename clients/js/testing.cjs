@@ -297,8 +297,15 @@ class Cluster {
       // The number keeps file names unique when two keys sanitize to the same text.
       const name = `${index + 1}-${key.replace(/[^A-Za-z0-9]+/g, "-").slice(0, 60)}.svg`;
       const path = join(directory, name);
-      await writeFile(path, await this.#timeline("svg", key));
-      return `  ${path}`;
+      const svg = await this.#timeline("svg", key);
+      await writeFile(path, svg);
+      if (!svg.includes(">Not shown: ")) return `  ${path}`;
+
+      // By the time somebody reads the report, the cluster and its recording are gone.
+      const fullPath = path.replace(/svg$/, "all.svg");
+      const fullSvg = await this.#a3(["dev", "timeline", "--all", "-o", "svg", "--", key]);
+      await writeFile(fullPath, fullSvg);
+      return `  ${path}\n    with all events: ${fullPath}`;
     });
     return (await Promise.all(saving.map((line) => line.catch(unavailableSection)))).join("\n");
   }

@@ -278,8 +278,16 @@ class Cluster:
         def save(number: int, key: str) -> str:
             # The number keeps file names unique when two keys sanitize to the same text.
             path = Path(directory, f"{number}-{re.sub('[^A-Za-z0-9]+', '-', key)[:60]}.svg")
-            path.write_text(self._timeline("svg", key), encoding="utf-8")
-            return f"  {path}"
+            svg = self._timeline("svg", key)
+            path.write_text(svg, encoding="utf-8")
+            if ">Not shown: " not in svg:
+                return f"  {path}"
+
+            # By the time somebody reads the report, the cluster and its recording are gone.
+            full_path = path.with_suffix(".all.svg")
+            full_svg = self._output("dev", "timeline", "--all", "-o", "svg", "--", key)
+            full_path.write_text(full_svg, encoding="utf-8")
+            return f"  {path}\n    with all events: {full_path}"
 
         return "\n".join(_report_section(save, n, item["key"]) for n, item in enumerate(recent, 1))
 

@@ -140,6 +140,11 @@ def test_timelines(tmp_path: pathlib.Path) -> None:
     run_tests_of_packages(tmp_path, "timeline")
 
 
+def test_long_timelines(tmp_path: pathlib.Path) -> None:
+    """The reports of both packages show an early race, and add a picture with all events."""
+    run_tests_of_packages(tmp_path, "long_timeline")
+
+
 def test_notebook(tmp_path: pathlib.Path) -> None:
     """The cell of the page draws its timeline in a Jupyter kernel."""
     cell = re.findall(r"## Timelines.*?```python\n(.*?)```", PAGE.read_text(), re.DOTALL)[0]
