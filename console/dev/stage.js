@@ -126,7 +126,8 @@ export class Stage {
   /** Frees the space of hidden notes, of which a long timeline can have dozens. */
   #closeUpLegend() {
     let freed = 0;
-    for (const part of this.#legend.children) {
+    const rest = this.#legend.querySelectorAll(":scope > :not([data-boxes])");
+    for (const part of [...this.#notes.map(note => note.part), ...rest]) {
       part.style.translate = `0 ${-freed}px`;
       if (part.hasAttribute("visibility")) freed += NOTE_LINE * part.childElementCount;
     }

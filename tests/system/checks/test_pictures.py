@@ -125,7 +125,7 @@ def test_lock(dev: DevCluster) -> None:
     with ThreadPoolExecutor() as pool:
         list(pool.map(work, ("n1", "n2", "n3"), ("ada", "bob", "eve")))
 
-    text = check_picture(dev, "printer", "412")
+    text = check_picture(dev, "printer", "412", may_scroll=True)
     assert text.count("DELETE") == 3
 
 
