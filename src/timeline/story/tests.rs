@@ -315,7 +315,12 @@ fn repetition_shows_the_duration_of_its_slowest_member() {
 #[test]
 fn band_of_an_expiry_shows_no_version() {
     let mut cluster = Cluster::default();
-    cluster.push(TimelineEvent { value: None, expired: true, ..record(EventKind::Stored, 0, 3) });
+    cluster.push(TimelineEvent {
+        value: None,
+        short_value: None,
+        expired: true,
+        ..record(EventKind::Stored, 0, 3)
+    });
 
     let svg = draw(&cluster.timeline());
     assert!(svg.contains(">expired<"));
