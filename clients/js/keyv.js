@@ -195,8 +195,11 @@ class KeyvStore extends Adapter {
    * @param {string} key
    */
   async #wasWritten(key) {
-    const response = await transports.get(this.#store)?.request(rest.read(this.#key(key), {}));
-    return Boolean(response?.headers["a3-version"]);
+    const transport = transports.get(this.#store);
+    if (!transport) throw new TypeError("migrateNamespace() needs a store that is not wrapped");
+
+    const response = await transport.request(rest.read(this.#key(key), {}));
+    return Boolean(response.headers["a3-version"]);
   }
 
   async disconnect() {

@@ -90,10 +90,6 @@ class HeldWrites {
     if (!ahead.size && this.#releaseTime(keys) <= now()) return undefined;
 
     const ticket = new Ticket(keys, [...ahead], isPlainPut);
-    const hasOnlyPlainPuts = isPlainPut && ticket.ahead.every((earlier) => earlier.isPlainPut);
-    if (hasOnlyPlainPuts && ticket.position > ORDERED_PUTS_MAX)
-      for (const earlier of ahead) earlier.isSuperseded = true;
-
     if (ticket.position <= POSITION_MAX)
       for (const key of keys)
         this.#queues.set(key, (this.#queues.get(key) ?? new Set()).add(ticket));
@@ -111,6 +107,11 @@ class HeldWrites {
     const deadline = now() + waitMax;
     const firstRelease = this.#releaseTime(keys);
     if (firstRelease > deadline) throw timeoutError();
+
+    // Only a put that is not rejected above may release the others from their order.
+    const hasOnlyPlainPuts = ticket.isPlainPut && ahead.every((earlier) => earlier.isPlainPut);
+    if (hasOnlyPlainPuts && ticket.position > ORDERED_PUTS_MAX)
+      for (const earlier of ahead) earlier.isSuperseded = true;
 
     for (let earlier; (earlier = ahead.pop());) {
       while (!earlier.isDone && !ticket.isSuperseded) {

@@ -37,3 +37,13 @@ test("other writes keep their place among many puts", async t => {
   assert.equal(sum, 130);
   assert.equal((await store.get("draft")).text(), "229");
 });
+
+test("a put that is rejected at once leaves the last value in charge", async t => {
+  const store = await afterLostResponse(t);
+  const puts = numbered("", 30).map(draft => store.put("draft", draft));
+
+  await assert.rejects(store.put("draft", "impatient", { timeout: 0.01 }), /was not sent/);
+
+  await Promise.all(puts);
+  assert.equal((await store.get("draft")).text(), "29");
+});
