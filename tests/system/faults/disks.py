@@ -194,7 +194,8 @@ def quarantine(options):
         number = 0
         for what, clean, harm in (
             ("the file cut to half", True, lambda: os.truncate(file, os.path.getsize(file) // 2)),
-            ("the log deleted after kill -9", False, lambda: os.remove(file + "-wal")),
+            # The link goes too. Otherwise a checkpoint just before the kill would prove that nothing was lost.
+            ("the log deleted after kill -9", False, lambda: (os.remove(file + "-wal"), os.remove(file + "-wal.link"))),
             ("the database deleted", True, lambda: os.remove(file)),
         ):
             number += 1
