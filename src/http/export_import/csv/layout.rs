@@ -9,7 +9,8 @@ use std::collections::BTreeSet;
 use a3_types::text::pluralize;
 use csv_core::ReaderBuilder;
 
-use super::CELLS_MAX;
+use super::quotes::QuoteState;
+use super::{CELLS_MAX, count_line_breaks};
 use crate::http::export_import::key_columns::{KeyColumns, normalize_column_name};
 use crate::http::problem::{BadParameter, Problem};
 
@@ -30,6 +31,8 @@ const COLUMNS: [&str; 11] = [
 const SEPARATORS: &[u8] = b",;\t|";
 /// The header must appear within this many lines.
 const HEADER_LINES_MAX: u64 = 20;
+/// A quote that is still open after this many bytes is taken for a stray one in a title.
+const WRAPPED_HEADER_BYTES_MAX: usize = 16 * 1024;
 /// The error for a body that consists of nothing but an invalid header.
 const SINGLE_LINE_ERROR: &str = "the body is a single line; `curl -d` strips newlines, so send the \
     file with --data-binary or -T";
@@ -66,19 +69,20 @@ impl CsvLayout {
         at_eof: bool,
         key_columns: Option<&KeyColumns>,
     ) -> Result<Option<Self>, Problem> {
-        let mut header_bytes = 0;
+        let mut next_line_start = 0;
         let mut explicit_separator = None;
         let mut titles = Vec::new();
 
-        for header_lines in 1..=HEADER_LINES_MAX {
-            let rest = &start[header_bytes..];
+        for line_number in 1..=HEADER_LINES_MAX {
+            let line_start = next_line_start;
+            let rest = &start[line_start..];
             let line = match line_length(rest) {
                 Some(length) => &rest[..length],
                 None if at_eof && !rest.is_empty() => rest,
                 None if at_eof => break,
                 None => return Ok(None),
             };
-            header_bytes += line.len();
+            next_line_start += line.len();
 
             if let Some(separator) = parse_sep_directive(line) {
                 explicit_separator = Some([separator]);
@@ -87,14 +91,19 @@ impl CsvLayout {
             let separators = explicit_separator
                 .as_ref()
                 .map_or(SEPARATORS, |explicit_separator| &explicit_separator[..]);
-            let Some((separator, cells)) = parse_header(line, separators, key_columns) else {
-                titles.push((header_lines, line));
+            let header = parse_header(rest, at_eof, separators, key_columns);
+            let Some(Header { row, separator, cells }) = header else {
+                if separators.iter().any(|&separator| first_row(rest, at_eof, separator).is_none())
+                {
+                    return Ok(None);
+                }
+                titles.push((line_number, line));
                 continue;
             };
 
-            check_title_lines(&titles, separator, header_lines)?;
+            check_title_lines(&titles, separator, line_number)?;
             let columns =
-                parse_columns(&cells, header_lines, key_columns.is_some()).map_err(|problem| {
+                parse_columns(&cells, line_number, key_columns.is_some()).map_err(|problem| {
                     if line_length(start).is_some() {
                         problem
                     } else {
@@ -110,8 +119,8 @@ impl CsvLayout {
                 has_space_after_separator,
                 columns,
                 key_columns,
-                header_lines,
-                header_bytes,
+                header_lines: line_number + count_line_breaks(None, row.trim_ascii_end()),
+                header_bytes: line_start + row.len(),
             };
             return Ok(Some(layout));
         }
@@ -130,21 +139,48 @@ impl CsvLayout {
     }
 }
 
-/// Finds a separator that splits `line` into a header containing the key columns. Returns that
-/// separator and the header's cells.
-fn parse_header(
-    line: &[u8],
+struct Header<'a> {
+    row: &'a [u8],
+    separator: u8,
+    cells: Vec<String>,
+}
+
+/// Finds a separator that splits the first row of `text` into a header containing the key columns.
+fn parse_header<'a>(
+    text: &'a [u8],
+    at_eof: bool,
     separators: &[u8],
     key_columns: Option<&KeyColumns>,
-) -> Option<(u8, Vec<String>)> {
+) -> Option<Header<'a>> {
     separators.iter().find_map(|&separator| {
-        let cells = split_cells(line, separator);
+        let row = first_row(text, at_eof, separator)?;
+        let cells = split_cells(row, separator);
         let is_header = match key_columns {
             Some(key_columns) => key_columns.missing_from(&cells).is_none(),
             None => cells.iter().any(|cell| is_key_column(cell)),
         };
-        is_header.then_some((separator, cells))
+        is_header.then_some(Header { row, separator, cells })
     })
+}
+
+/// Returns the first row, which spans several lines if a quoted cell contains line breaks. If a
+/// quote is never closed, the row is the first line. Returns `None` if more input is needed.
+fn first_row(text: &[u8], at_eof: bool, separator: u8) -> Option<&[u8]> {
+    let through_line_at = |offset: usize| match line_length(&text[offset..]) {
+        Some(length) => Some(&text[..offset + length]),
+        None => at_eof.then_some(text),
+    };
+
+    let mut quote_state = QuoteState::default();
+    for (offset, &byte) in text.iter().enumerate().take(WRAPPED_HEADER_BYTES_MAX) {
+        quote_state = quote_state.next(byte, separator);
+        let ends_line = matches!(byte, b'\r' | b'\n') || offset + 1 == text.len();
+        if ends_line && quote_state != QuoteState::Quoted {
+            return through_line_at(offset);
+        }
+    }
+
+    if at_eof || text.len() >= WRAPPED_HEADER_BYTES_MAX { through_line_at(0) } else { None }
 }
 
 /// Returns the length of the first line including its `\n`, `\r\n` or `\r`. Returns `None` if the
@@ -259,7 +295,8 @@ fn missing_header_error(lines: &[(u64, &[u8])], key_columns: Option<&KeyColumns>
     }
 
     // Users will paste the suggested option into a shell, so only suggest a shell-safe name.
-    let name = cells.first().filter(|cell| is_shell_safe(cell)).map_or("NAME", String::as_str);
+    let first_column = cells.get(label_columns(&cells));
+    let name = first_column.filter(|cell| is_shell_safe(cell)).map_or("NAME", String::as_str);
     bad_header(format!(
         "column not found; {actual}. If these are the names of the columns, choose the key with \
          --key-column {name} (REST: ?key_column={name}). Otherwise add the first line key,value"
@@ -280,8 +317,14 @@ fn is_group_heading(row: &[String], next_row: &[String]) -> bool {
 
     let has_text =
         |row: &[String], i: usize| row.get(i).is_some_and(|cell| !cell.trim().is_empty());
-    let used_columns = (0..next_row.len()).filter(|&i| has_text(row, i) || has_text(next_row, i));
+    let used_columns =
+        (label_columns(row)..next_row.len()).filter(|&i| has_text(row, i) || has_text(next_row, i));
     names.len() < used_columns.count()
+}
+
+/// Returns how many columns hold row labels: one if the first column has no name.
+fn label_columns(header: &[String]) -> usize {
+    usize::from(header.first().is_some_and(|name| name.trim().is_empty()))
 }
 
 fn is_shell_safe(name: &str) -> bool {
@@ -344,6 +387,13 @@ mod tests {
         assert!(layout("key, value, ttl\n").has_space_after_separator);
         assert!(!layout("key, value,ttl\n").has_space_after_separator);
         assert_eq!(layout("key\tvalue\n").describe("UTF-16"), "CSV, tab, UTF-16, 2 columns");
+    }
+
+    #[test]
+    fn stray_quote_in_a_title_does_not_hide_the_header_of_a_long_file() {
+        let start = format!("\"Title\nkey,value\na,{}", "x".repeat(WRAPPED_HEADER_BYTES_MAX));
+        let layout = CsvLayout::detect(start.as_bytes(), false, None).unwrap();
+        assert_eq!(layout.unwrap().header_lines, 2);
     }
 
     #[test]

@@ -271,7 +271,7 @@ impl CsvRowReader {
         Ok(Some(fields))
     }
 
-    /// Returns a cell's column name and text, or `None` for an empty cell in an unnamed column.
+    /// Returns a cell's column name and text, or `None` if the cell is ignored.
     fn column_name_and_text(
         &self,
         row: CsvRow,
@@ -283,7 +283,8 @@ impl CsvRowReader {
             (Some(column), Err(_)) => Err(LineError::invalid(format!(
                 "{column}: not UTF-8; save the file as UTF-8, or use key_base64 or value_base64"
             ))),
-            (None, _) if cell.is_empty() => Ok(None),
+            // pandas and R write row labels into an unnamed first column.
+            (None, _) if index == 0 || cell.is_empty() => Ok(None),
             (None, _) => Err(LineError::invalid(format!(
                 "cell {} has text, but its column has no name. {TWO_ROW_HEADER_ADVICE}",
                 index + 1

@@ -1,6 +1,7 @@
 //! Tests of the CSV parser.
 
 use super::*;
+use crate::http::export_import::key_columns::KEY_COLUMNS;
 use crate::http::problem::Code;
 
 type ParsedRows = Vec<(u64, Result<[Option<String>; 3], String>)>;
@@ -230,4 +231,45 @@ fn quote_escaped_with_a_backslash_is_rejected_but_other_backslashes_are_not() {
         assert!(rejected(cell).is_empty(), "{cell}");
     }
     assert!(rejected(r#"echo \"hi\""#).is_empty());
+}
+
+/// Returns the line number and value of each row in a table whose key column is `id`. The layout
+/// must not depend on how much of the body has arrived.
+fn table_rows(body: &str) -> Vec<(u64, String)> {
+    let body = Bytes::copy_from_slice(body.as_bytes());
+    let key_columns = KEY_COLUMNS.read(b"id").unwrap();
+    let layout = CsvLayout::detect(&body, true, Some(&key_columns)).unwrap().unwrap();
+    for length in 0..body.len() {
+        let early = CsvLayout::detect(&body[..length], false, Some(&key_columns)).unwrap();
+        assert!(early.is_none_or(|early| early == layout), "{length} bytes of {body:?}");
+    }
+
+    let mut reader = CsvRowReader::new(layout, body, 1000);
+    let rows = std::iter::from_fn(|| reader.next_row(true));
+    rows.map(|(number, row)| (number, row.unwrap().value.unwrap())).collect()
+}
+
+#[test]
+fn row_labels_of_pandas_and_r_are_ignored() {
+    let pandas = ",id,name\n0,7,Ada\n";
+    assert_eq!(table_rows(pandas), [(2, r#"{"id":"7","name":"Ada"}"#.to_owned())]);
+
+    let problem = CsvLayout::detect(pandas.as_bytes(), true, None).unwrap_err();
+    assert!(problem.detail().contains("--key-column id "), "{}", problem.detail());
+
+    let r = b"\"\",\"key\",\"value\"\n\"1\",\"a\",5\n";
+    assert_eq!(parse_rows(r, 1, 1000), Ok(vec![(2, cells(["a", "5", "-"]))]));
+}
+
+#[test]
+fn header_cell_may_contain_line_breaks() {
+    for (body, line, value) in [
+        ("id,\"Price\n(USD)\"\n7,3\n", 3, r#"{"id":"7","Price\n(USD)":"3"}"#),
+        ("Title\r\n\"a\r\n\r\nb\";id\r\n3;7\r\n", 5, r#"{"a\r\n\r\nb":"3","id":"7"}"#),
+        ("id,5\" disks\n7,3\n", 2, r#"{"id":"7","5\" disks":"3"}"#),
+        ("\"Wrapped\ntitle\",\nid,a\n7,3\n", 4, r#"{"id":"7","a":"3"}"#),
+        ("\"Stray quote\nid,a\n7,3\n", 3, r#"{"id":"7","a":"3"}"#),
+    ] {
+        assert_eq!(table_rows(body), [(line, value.to_owned())], "{body:?}");
+    }
 }
