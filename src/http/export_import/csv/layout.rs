@@ -135,7 +135,9 @@ impl CsvLayout {
             separator => format!("\"{}\"", char::from(separator)),
         };
         let columns = pluralize(self.columns.iter().flatten().count(), "column");
-        format!("CSV, {separator}, {encoding}, {columns}")
+        let has_labels = self.columns.first().is_some_and(Option::is_none);
+        let labels = if has_labels { "; the unnamed first column is ignored" } else { "" };
+        format!("CSV, {separator}, {encoding}, {columns}{labels}")
     }
 }
 
@@ -387,6 +389,7 @@ mod tests {
         assert!(layout("key, value, ttl\n").has_space_after_separator);
         assert!(!layout("key, value,ttl\n").has_space_after_separator);
         assert_eq!(layout("key\tvalue\n").describe("UTF-16"), "CSV, tab, UTF-16, 2 columns");
+        assert!(layout(",key,value\n").describe("UTF-8").ends_with("first column is ignored"));
     }
 
     #[test]
