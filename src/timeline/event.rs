@@ -62,7 +62,8 @@ pub struct TimelineEvent {
     pub status: Option<u16>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub strict: Option<bool>,
-    /// Explains a response that its status alone does not, such as a failure or a retry.
+    /// Explains a response that its status alone does not, such as a failure or a retry. On a
+    /// request, it is a caption that the diagram puts before the box, such as "45 s later".
     #[serde(skip_serializing_if = "Option::is_none")]
     pub detail: Option<String>,
     /// Whether a failed write took effect: `applied`, `not_applied` or `unknown`.

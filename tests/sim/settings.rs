@@ -17,6 +17,8 @@ use crate::{clocks, operator};
 
 /// A seed that enables no special scenario, such as a topology change or a rolling upgrade.
 const ORDINARY_SEED: u64 = 3;
+/// Longer than any run, so that no hint expires.
+const HINT_WINDOW: Duration = Duration::from_secs(3600);
 
 /// Most fields are documented in `World`, which takes them over.
 pub(crate) struct Settings {
@@ -31,6 +33,7 @@ pub(crate) struct Settings {
     pub(crate) clock_skew_max: Duration,
     pub(crate) grace: Option<Duration>,
     pub(crate) anti_entropy_interval: Duration,
+    pub(crate) hint_window: Duration,
     pub(crate) request_timeout: Duration,
     pub(crate) sync_ms: Option<u64>,
     /// Whether rows are stored in SQLite instead of ordered maps.
@@ -107,6 +110,7 @@ impl Settings {
             clock_skew_max,
             grace,
             anti_entropy_interval,
+            hint_window: HINT_WINDOW,
             request_timeout: TIMEOUT,
             sync_ms,
             sql,
@@ -129,6 +133,7 @@ impl Settings {
             clock_skew_max: Duration::from_secs(300),
             grace: None,
             anti_entropy_interval: Duration::from_secs(30),
+            hint_window: HINT_WINDOW,
             request_timeout: TIMEOUT,
             sync_ms: None,
             sql: false,

@@ -96,6 +96,7 @@ pub(crate) struct World {
     pub(crate) watch_log: Mutex<Option<WatchLog>>,
     /// The time between two rounds of anti-entropy.
     anti_entropy_interval: Duration,
+    hint_window: Duration,
     pub(crate) request_timeout: Duration,
     /// The bootstrap members first, then the nodes that are not members at the start.
     pub(crate) machines: Vec<Machine>,
@@ -155,6 +156,7 @@ impl World {
             lists: Mutex::default(),
             watch_log: Mutex::default(),
             anti_entropy_interval: settings.anti_entropy_interval,
+            hint_window: settings.hint_window,
             request_timeout: settings.request_timeout,
             machines,
             founders: usize::from(settings.founders),
@@ -223,7 +225,7 @@ impl World {
             http_address: format!("{}:8000", machine.socket.host()),
             gossip_interval: Duration::from_secs(1),
             clock_skew_max: self.clock_skew_max,
-            hint_window: Duration::from_secs(3600),
+            hint_window: self.hint_window,
             anti_entropy_interval: self.anti_entropy_interval,
             needs_tokens: tokens::is_enabled(self.seed),
             gc_grace: self.grace.unwrap_or(Duration::from_secs(86_400)),

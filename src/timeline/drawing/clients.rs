@@ -23,6 +23,10 @@ impl Figure<'_> {
             height: self.geometry.boxes[&index].height(),
         };
         self.draw_client_arrows(index, y + area.height / 2.0);
+        if let Some(caption) = &request.detail {
+            let x = area.left - labels::request_caption_width(request);
+            self.canvas.text(Layer::Labels, (x, y), caption, Font::TAG, Paint::FOREGROUND);
+        }
         if self.story.sources[index].count > 1 {
             self.symbols.insert(Symbol::Repetition);
             self.draw_stack_behind(area);

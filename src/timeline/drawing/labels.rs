@@ -77,6 +77,11 @@ pub(super) fn tag(event: &TimelineEvent, footnote: usize) -> String {
     format!("{} ({footnote})", event.alert().unwrap_or("lost update?"))
 }
 
+/// Returns the space that a request needs for the caption before its box.
+pub(super) fn request_caption_width(request: &TimelineEvent) -> f32 {
+    request.detail.as_ref().map_or(0.0, |caption| Font::TAG.width(caption) + 8.0)
+}
+
 /// The text in the box of a client operation. It is stacked, because width is scarcer than height.
 pub(super) struct BoxText {
     pub(super) lines: Vec<(String, Font)>,

@@ -33,6 +33,7 @@ pub(crate) mod watch;
 use crate::history::{Operation, Response};
 use crate::violation::{Verdict, Violation};
 use crate::world::World;
+pub(crate) use order::missed_version;
 
 /// Runs the checks whose violations clients could notice by comparing their responses.
 pub(crate) fn visible_to_clients(world: &World, history: &[Operation]) -> Verdict {

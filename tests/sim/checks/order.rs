@@ -95,7 +95,7 @@ fn versions_follow_real_time(events: &[Event<'_>]) -> Verdict {
 }
 
 /// Names the guarantee that is broken if `later` misses the version that `earlier` observed.
-fn missed_version(earlier: &Operation, later: &Operation) -> Violation {
+pub(crate) fn missed_version(earlier: &Operation, later: &Operation) -> Violation {
     let is_same_client = earlier.client == later.client;
     let (guarantee, explanation) = match (&earlier.response, &later.response) {
         (Response::Found { .. }, Response::Found { .. }) => (

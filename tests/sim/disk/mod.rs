@@ -354,6 +354,7 @@ impl DiskAccess for SimStore {
         self.trace(format_args!("purges {key:?} {version:?}, {register:?}"));
         if let Some(tombstone) = record {
             self.disk.record_log.purged(key, tombstone);
+            self.disk.record_purge(key);
         }
     }
 

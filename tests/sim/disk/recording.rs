@@ -12,6 +12,10 @@ impl Disk {
         self.record_change(key, None, Some(record), reason);
     }
 
+    pub(super) fn record_purge(&self, key: &Key) {
+        self.record_change(key, None, None, DiskChangeReason::Purge);
+    }
+
     /// Reports the hints that were added, replaced or removed since the last call.
     pub(super) fn record_hints(&self) {
         if self.recorder.get().is_none() {

@@ -9,9 +9,10 @@ use a3_timeline::{EventKind, Timeline};
 use a3_types::Level;
 
 use super::execution::execute;
-use super::plan::{Cluster, Fault, Plan};
+use super::plan::{Cluster, Fault, Plan, Verb};
+use super::values;
 use crate::checks;
-use crate::history::{Operation, Response};
+use crate::history::{Action, Operation, Response};
 use crate::runner::{self, Limits, Run};
 use crate::runtime::EPOCH_MS;
 use crate::settings::Settings;
@@ -21,11 +22,13 @@ use crate::world::World;
 const LIMITS: Limits = Limits { virtual_time: Duration::from_secs(900), stall_secs: 20 };
 /// Many requests time out, and the nodes' background work makes that wait expensive to simulate.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(400);
+/// How long tombstones and expendable hints are kept in a world that waits for repair.
+const SHORT_RETENTION: Duration = Duration::from_secs(4);
 
 pub(super) struct Counterexample {
     pub(super) plan: Plan,
     pub(super) violation: Violation,
-    /// Whether only the disks show the violation, so that no client has been harmed yet.
+    /// Whether only disks or versions show the violation, so that no client has been harmed yet.
     pub(super) is_internal: bool,
     pub(super) history: Vec<Operation>,
     pub(super) timeline: Timeline,
@@ -40,14 +43,8 @@ struct Evidence {
 
 /// Returns `None` if the plan passes all checks.
 pub(super) fn try_plan(plan: Plan) -> Option<Counterexample> {
-    let Cluster { nodes, rf, is_thorough } = plan.cluster;
-    let settings = Settings {
-        sql: is_thorough,
-        request_timeout: REQUEST_TIMEOUT,
-        ..Settings::ordinary(nodes, rf)
-    };
     let evidence = Arc::new(Evidence::default());
-    let Run { world, verdict } = runner::run(settings, false, LIMITS, {
+    let Run { world, verdict } = runner::run(settings_for(&plan), false, LIMITS, {
         let plan = plan.clone();
         let evidence = evidence.clone();
         async move |world| execute_and_check(world, &plan, &evidence).await
@@ -77,6 +74,23 @@ pub(super) fn try_plan(plan: Plan) -> Option<Counterexample> {
     Some(Counterexample { plan, violation, is_internal, history, timeline })
 }
 
+fn settings_for(plan: &Plan) -> Settings {
+    let Cluster { nodes, rf, is_thorough } = plan.cluster;
+    let mut settings = Settings {
+        sql: is_thorough,
+        request_timeout: REQUEST_TIMEOUT,
+        ..Settings::ordinary(nodes, rf)
+    };
+
+    if plan.waits_for_repair() {
+        // Frequent purges are expensive to simulate, and pointless without a tombstone.
+        let has_delete = plan.requests().any(|request| request.verb == Verb::Delete);
+        settings.grace = has_delete.then_some(SHORT_RETENTION);
+        settings.hint_window = SHORT_RETENTION;
+    }
+    settings
+}
+
 async fn execute_and_check(world: &World, plan: &Plan, evidence: &Evidence) -> Verdict {
     let recording = evidence.recording.get_or_init(|| MemoryRecording::new(EPOCH_MS));
     for machine in &world.machines {
@@ -88,7 +102,19 @@ async fn execute_and_check(world: &World, plan: &Plan, evidence: &Evidence) -> V
     for operation in &mut history {
         hold_to_its_level(operation, plan.cluster);
     }
-    checks::visible_to_clients(world, &history)?;
+
+    match checks::visible_to_clients(world, &history) {
+        Err(violation) if values::rests_on_versions(&violation) => {
+            values::replaced_values_stay_gone(&history)?;
+
+            let disorder = Violation::new("version order", "a later request got no newer version");
+            evidence.broken_invariant.get_or_init(|| disorder.shown_by(&violation.operations));
+        }
+        verdict => verdict?,
+    }
+    if plan.waits_for_repair() {
+        values::final_read_sees_last_write(&history)?;
+    }
     undisturbed_requests_succeed(plan, &history)?;
 
     if let Err(violation) = check_disks(world, plan.cluster, &history).await {
@@ -98,6 +124,11 @@ async fn execute_and_check(world: &World, plan: &Plan, evidence: &Evidence) -> V
 }
 
 async fn check_disks(world: &World, cluster: Cluster, history: &[Operation]) -> Verdict {
+    if world.grace.is_some() && world.wait_for_purge().await.is_err() {
+        let deletes = history.iter().filter(|op| op.request.action == Action::Delete);
+        let explanation = "a tombstone remains long after its grace period";
+        return Err(Violation::new("garbage collection", explanation).shown_by(deletes));
+    }
     if !cluster.is_thorough {
         return checks::invariants(world, history);
     }
@@ -123,8 +154,8 @@ fn hold_to_its_level(operation: &mut Operation, cluster: Cluster) {
     }
 }
 
-/// Checks that a request succeeds if it has no competitor, and at most one link is cut. A store
-/// that rejected every request would pass all other checks.
+/// Checks that a request succeeds if it has no competitor, and its plan cuts only links that it can
+/// do without. A store that rejected every request would pass all other checks.
 fn undisturbed_requests_succeed(plan: &Plan, history: &[Operation]) -> Verdict {
     let mut remaining = history;
     for round in &plan.rounds {
@@ -139,12 +170,13 @@ fn undisturbed_requests_succeed(plan: &Plan, history: &[Operation]) -> Verdict {
         let Some([operation]) = remaining.split_off(..round.requests.len()) else { continue };
         let is_tolerable = |fault: &Fault| match fault {
             Fault::Clock { .. } => true,
+            Fault::Cut(..) if operation.request.level.counts_fallbacks() => true,
             Fault::Cut(..) => plan.cluster.rf >= 3 && operation.request.level != Level::All,
             Fault::Message(..) | Fault::Crash { .. } => false,
         };
         let has_failed = operation.failure().is_some() && operation.failed_on().is_none();
         if has_failed && round.faults.iter().all(is_tolerable) {
-            let explanation = "a request failed although enough replicas were reachable";
+            let explanation = "a request failed although enough nodes were reachable";
             return Err(Violation::new("availability", explanation).shown_by([operation]));
         }
     }

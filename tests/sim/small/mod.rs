@@ -1,9 +1,9 @@
 //! Searches for a failure that is small enough to draw: `cargo test --test sim small`.
 //!
 //! A *small world* has one key, up to twelve requests and a very bad network. A seed yields a
-//! [`plan`] from one of the [`workloads`], [`execution`] carries it out, and the usual checks
-//! decide whether it is a [`counterexample`]. If so, [`shrink`] removes whatever the failure does
-//! not need, and [`report`] tells the story. None of these steps knows about any particular bug.
+//! [`plan`] from one of the random [`workloads`] or fixed [`situations`], [`execution`] carries it
+//! out, and the checks decide whether it is a [`counterexample`]. If so, [`shrink`] removes whatever
+//! the failure does not need, and [`report`] tells the story.
 
 mod counterexample;
 mod execution;
@@ -11,6 +11,8 @@ mod plan;
 mod report;
 pub(crate) mod self_test;
 mod shrink;
+mod situations;
+mod values;
 mod workloads;
 
 use std::io::Write as _;
@@ -21,14 +23,16 @@ use parking_lot::Mutex;
 
 use crate::runner::{find_first, seeds_or};
 use counterexample::{Counterexample, try_plan};
-use plan::{PlannedRequest, Round, Verb};
+use plan::Plan;
+use situations::SITUATIONS;
 use workloads::{WORKLOADS, plan_of, workload_of, worlds_per_pass};
 
 #[test]
 fn worlds_have_no_counterexample() -> ExitCode {
-    let seeds = seeds_or(0..worlds_per_pass());
+    let seeds = seeds_or(0..worlds_per_pass() + SITUATIONS.len() as u64);
     if let Some((seed, found)) = search(seeds.clone()) {
-        let found = with_final_read(shrink::shrink(found));
+        // A situation is small already, and its check relies on the order of its requests.
+        let found = if situation_of(seed).is_some() { found } else { shrink::shrink(found) };
         println!("{}", report::publish(seed, &found));
         return ExitCode::FAILURE;
     }
@@ -42,7 +46,8 @@ fn worlds_have_no_counterexample() -> ExitCode {
 fn search(seeds: Range<u64>) -> Option<(u64, Counterexample)> {
     let first_internal = Mutex::new(None);
     let visible = find_first(seeds, |seed| {
-        let found = try_plan(plan_of(seed))?;
+        let plan = situation_of(seed).unwrap_or_else(|| plan_of(seed));
+        let found = try_plan(plan)?;
         if !found.is_internal {
             return Some(found);
         }
@@ -56,21 +61,10 @@ fn search(seeds: Range<u64>) -> Option<(u64, Counterexample)> {
     visible.or(first_internal.into_inner())
 }
 
-/// Adds a read if the violation ends with a plain write. The version in the write's response proves
-/// that it was lost, but a read that misses its value is more convincing.
-fn with_final_read(found: Counterexample) -> Counterexample {
-    let offender = found.violation.operations.last();
-    let is_plain_write =
-        offender.is_some_and(|op| op.receipt().is_some() && op.request.conditional.is_none());
-    let Some(&last) = found.plan.requests().last() else { return found };
-    if found.is_internal || !is_plain_write {
-        return found;
-    }
-
-    let mut plan = found.plan.clone();
-    let read = PlannedRequest { verb: Verb::Get, delay_ms: 0, ..last };
-    plan.rounds.push(Round { requests: vec![read], faults: Vec::new() });
-    try_plan(plan).filter(|extended| !extended.is_internal).unwrap_or(found)
+/// The situations take the seeds that follow the first pass through the workloads.
+fn situation_of(seed: u64) -> Option<Plan> {
+    let index = seed.checked_sub(worlds_per_pass())?;
+    SITUATIONS.get(index as usize).map(|plan| plan())
 }
 
 fn describe_search(seeds: Range<u64>) -> String {
@@ -78,16 +72,28 @@ fn describe_search(seeds: Range<u64>) -> String {
         "No counterexample in the small worlds {seeds:?}. Each has one key and a few requests, with\n\
          lost and late messages, cut links, crashes and wrong clocks:\n"
     );
+
+    let (fixed, random): (Vec<_>, Vec<_>) =
+        seeds.clone().partition(|seed| situation_of(*seed).is_some());
     for workload in &WORKLOADS {
-        let count = seeds.clone().filter(|seed| workload_of(*seed).name == workload.name).count();
+        let count = random.iter().filter(|seed| workload_of(**seed).name == workload.name).count();
         if count > 0 {
             text += &format!("{count:>8} with {}\n", workload.name);
         }
     }
+    if !fixed.is_empty() {
+        text +=
+            &format!("{:>8} with fixed plans for hints, anti-entropy and purges\n", fixed.len());
+    }
 
     let further = seeds.end..seeds.end.saturating_add(10 * worlds_per_pass());
     format!(
-        "{text}To search further: SIM_SEEDS={further:?} cargo test --test sim small\n\
-         Purges, membership changes and disk faults need large worlds: tests/sim/run-seeds 0..2000"
+        "{text}\n\
+         Next, try the large worlds, which add more keys, membership changes and disk faults:\n    \
+         cargo test --test sim every\n\
+         Or search more small ones:\n    \
+         SIM_SEEDS={further:?} cargo test --test sim small\n\n\
+         No world runs the real storage writer or its fsync. A worse ring or failure detector\n\
+         usually passes too, because it costs speed rather than safety."
     )
 }

@@ -11,6 +11,9 @@ pub(super) const VALUES: [&str; 12] = [
     "cyan",
 ];
 
+/// After this long without faults, every replica must have every acknowledged write.
+pub(super) const REPAIR_MS: u64 = 45_000;
+
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Plan {
     pub(super) cluster: Cluster,
@@ -84,6 +87,11 @@ impl Plan {
 
     pub(super) fn faults(&self) -> impl Iterator<Item = &Fault> {
         self.rounds.iter().flat_map(|round| &round.faults)
+    }
+
+    /// Whether the last request is sent only after repair has had time to finish.
+    pub(super) fn waits_for_repair(&self) -> bool {
+        self.requests().last().is_some_and(|request| request.delay_ms >= REPAIR_MS)
     }
 }
 

@@ -2,21 +2,27 @@
 
 use std::path::{Path, PathBuf};
 
-use a3_timeline::{EventKind, Timeline, TimelineEvent};
+use a3_timeline::{EventKind, MessageKind, Timeline, TimelineEvent};
 
 use super::counterexample::Counterexample;
+use super::plan::Cluster;
 
 /// A longer story leaves out routine messages.
 const FULL_STORY_LINES_MAX: usize = 36;
 /// A story that is still longer than this loses its middle.
 const STORY_LINES_MAX: usize = 80;
+/// The picture is not drawn to scale, so it labels any pause of at least this length.
+const LONG_PAUSE_MS: u64 = 1_000;
 
 /// Saves the picture, and returns the text to print.
 pub(super) fn publish(seed: u64, found: &Counterexample) -> String {
     let mut paragraphs = vec![format!("seed {seed}: {}", found.violation.summary())];
+    if let Some(homes) = home_replicas(found.plan.cluster) {
+        paragraphs.push(format!("The key's home replicas are {homes}."));
+    }
     if found.is_internal {
         paragraphs.push(
-            "Only the disks show this. In the worlds that were searched, no client noticed.".into(),
+            "Only disks or versions show this. The search found no read of a wrong value.".into(),
         );
     }
 
@@ -31,6 +37,12 @@ pub(super) fn publish(seed: u64, found: &Counterexample) -> String {
 
 pub(super) fn picture(found: &Counterexample) -> String {
     let mut timeline = marked_timeline(found);
+    label_long_pauses(&mut timeline.events);
+    label_late_writes(&mut timeline.events);
+    label_lost_handoffs(&mut timeline.events, found);
+    if let Some(homes) = home_replicas(found.plan.cluster) {
+        timeline.key += &format!(" (home replicas {homes})");
+    }
 
     // A message is drawn as lost only if its sender has given up, which may be after the story.
     let events = &mut timeline.events;
@@ -47,6 +59,47 @@ pub(super) fn picture(found: &Counterexample) -> String {
         }
     }
     a3_timeline::draw(&timeline)
+}
+
+/// Names the key's home replicas, unless every node is one.
+fn home_replicas(cluster: Cluster) -> Option<String> {
+    let homes = cluster.members().take(cluster.rf.into());
+    let names: Vec<_> = homes.map(|node| node.to_string()).collect();
+    (names.len() < cluster.nodes.into()).then(|| names.join(" and "))
+}
+
+/// Labels each request that follows a long time in which the clients did nothing.
+fn label_long_pauses(events: &mut [TimelineEvent]) {
+    let mut idle_since_ms = None;
+    for event in events {
+        if event.kind == EventKind::Response {
+            idle_since_ms = Some(event.at_ms);
+        } else if event.kind == EventKind::Request {
+            let pause_ms = idle_since_ms.take().map_or(0, |since_ms| event.at_ms - since_ms);
+            if pause_ms >= LONG_PAUSE_MS {
+                event.detail = Some(format!("{} s later", pause_ms / 1_000));
+            }
+        }
+    }
+}
+
+fn label_late_writes(events: &mut [TimelineEvent]) {
+    for index in 0..events.len() {
+        let Some(departure) = events[index].follows else { continue };
+        let delay_ms = events[index].at_ms - events[departure].at_ms;
+        if events[index].kind == EventKind::Stored && delay_ms >= LONG_PAUSE_MS {
+            events[index].label = format!("arrives {} s late", delay_ms / 1_000);
+        }
+    }
+}
+
+/// A handoff is normally named where it arrives, so a lost one would look like any other message.
+fn label_lost_handoffs(events: &mut [TimelineEvent], found: &Counterexample) {
+    for (index, event) in events.iter_mut().enumerate() {
+        if event.message == Some(MessageKind::Handoff) && is_undelivered(found, index) {
+            event.label = "handoff".into();
+        }
+    }
 }
 
 fn save_picture(svg: &str) -> PathBuf {
@@ -101,12 +154,12 @@ pub(super) fn story(found: &Counterexample) -> String {
 
         let mark = if event.note.is_some() { "=>" } else { "  " };
         let fate = if is_undelivered { ", but it does not arrive" } else { "" };
-        lines.push(format!("{mark} {:4} ms  {}{fate}", event.at_ms - started_at_ms, event.text));
+        lines.push(format!("{mark} {:6} ms  {}{fate}", event.at_ms - started_at_ms, event.text));
     }
 
     if lines.len() > STORY_LINES_MAX {
         let middle = STORY_LINES_MAX / 2..lines.len() - STORY_LINES_MAX / 2;
-        let gap = format!("            ({} more events)", middle.len());
+        let gap = format!("              ({} more events)", middle.len());
         lines.splice(middle, [gap]);
     }
     lines.join("\n")

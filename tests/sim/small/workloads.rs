@@ -102,7 +102,7 @@ pub(super) const WORKLOADS: [Workload; 9] = [
         levels: &[Quorum, Linearizable],
     },
     Workload {
-        name: "convergence after the faults, on SQLite (two replicas)",
+        name: "a check of the disks after recovery, on SQLite (two replicas)",
         worlds: 10,
         requests: 6,
         cluster: Cluster { nodes: 3, rf: 2, is_thorough: true },
@@ -287,6 +287,6 @@ impl Planner<'_> {
     }
 }
 
-fn message(from: NodeNum, to: NodeNum, topic: Topic) -> Message {
+pub(super) fn message(from: NodeNum, to: NodeNum, topic: Topic) -> Message {
     Message { from: Socket::of(from), to: Socket::of(to), topic, is_reply: false }
 }

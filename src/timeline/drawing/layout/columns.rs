@@ -211,7 +211,7 @@ fn step_width(earlier: &[TimelineEvent], event: &TimelineEvent) -> f32 {
         _ if is_simultaneous_fault(earlier.last(), event) => 0.0,
         // The loss is drawn where the message was last seen.
         _ if event.is_timeout() => 1.0,
-        EventKind::Request => 22.0,
+        EventKind::Request => 22.0 + labels::request_caption_width(event),
         EventKind::Fault | EventKind::Healed => 14.0,
         EventKind::Sent if event.is_repair() => 12.0,
         EventKind::Sent | EventKind::HintRemoved => 5.0,

@@ -1,0 +1,171 @@
+//! Fixed plans for hints, anti-entropy and tombstones.
+//!
+//! The repair mechanisms cover for each other, so a random plan rarely depends on any one of them.
+//! Each situation here leaves only one that can save the key. It ends with a long wait and a read
+//! at `one`, which shows what a single replica holds without triggering read repair.
+
+use std::time::Duration;
+
+use a3_protocol::faults::MessageFate::{Late, Lost};
+use a3_types::Level::{self, One, Quorum};
+use a3_types::NodeNum;
+
+use super::plan::Verb::{self, Delete, Get, Put};
+use super::plan::{Cluster, Fault, Plan, PlannedRequest, REPAIR_MS, Round};
+use super::workloads::message;
+use crate::network::script::{Message, Topic};
+
+const N1: NodeNum = NodeNum(1);
+const N2: NodeNum = NodeNum(2);
+const N3: NodeNum = NodeNum(3);
+const N3_ISOLATED: [Fault; 2] = [Fault::Cut(N3, N1), Fault::Cut(N3, N2)];
+
+/// Long enough for a node to try to deliver its hints.
+const HANDOFF_MS: u64 = 1_000;
+/// Long enough for a tombstone to be purged.
+const PURGE_MS: u64 = 20_000;
+/// Long enough for a node to drop its old hints, which it does once a minute.
+const HINT_EXPIRY_MS: u64 = 65_000;
+
+pub(super) const SITUATIONS: [fn() -> Plan; 13] = [
+    // The lower-numbered node starts a comparison, so n3 is sent the record and n1 fetches it.
+    || replica_misses_overwrite(N3, Put),
+    || replica_misses_overwrite(N1, Put),
+    || replica_misses_new_key(N3),
+    || replica_misses_new_key(N1),
+    first_handoff_is_lost,
+    hint_is_replaced,
+    hint_is_replaced_during_handoff,
+    hint_outlasts_hint_window,
+    delete_exists_only_as_hint,
+    || replica_misses_overwrite(N3, Delete),
+    write_arrives_after_purge,
+    replica_is_away_past_grace_period,
+    key_is_recreated_after_purge,
+];
+
+// ------------------------------------------------------------------------------------ anti-entropy
+
+fn replica_misses_overwrite(replica: NodeNum, verb: Verb) -> Plan {
+    three_replicas([request(Put, Quorum, N2), write_missed_by(replica, verb), late_read(replica)])
+}
+
+fn replica_misses_new_key(replica: NodeNum) -> Plan {
+    three_replicas([write_missed_by(replica, Put), late_read(replica)])
+}
+
+/// The message to `replica` is lost, and the coordinator crashes before it can leave a hint.
+fn write_missed_by(replica: NodeNum, verb: Verb) -> Round {
+    let crash = Fault::Crash { node: N2, delay_ms: 15 };
+    request(verb, Quorum, N2).during([lost_writes(N2, replica), crash])
+}
+
+// ------------------------------------------------------------------------------------------- hints
+
+fn first_handoff_is_lost() -> Plan {
+    let losses = [lost_writes(N3, N1), lost_writes(N3, N2)];
+    two_replicas_and_fallback([
+        request(Put, One, N3).during(losses),
+        request(Get, One, N1).after(HANDOFF_MS).during(losses),
+        late_read(N1),
+    ])
+}
+
+fn hint_is_replaced() -> Plan {
+    two_replicas_and_fallback([hinted_write(Put), hinted_write(Put), late_read(N1)])
+}
+
+/// The acknowledgment of the first hint arrives after a second one has taken its place.
+fn hint_is_replaced_during_handoff() -> Plan {
+    let late_replies = [N1, N2].map(|replica| {
+        let reply = Message { is_reply: true, ..message(replica, N3, Topic::Write) };
+        Fault::Message(reply, Late(Duration::from_millis(2 * HANDOFF_MS)))
+    });
+    two_replicas_and_fallback([
+        hinted_write(Put),
+        request(Get, One, N1).after(HANDOFF_MS).during(late_replies),
+        hinted_write(Put),
+        late_read(N1),
+    ])
+}
+
+fn hint_outlasts_hint_window() -> Plan {
+    two_replicas_and_fallback([
+        hinted_write(Put),
+        request(Get, One, N1).after(HINT_EXPIRY_MS).during(N3_ISOLATED),
+        late_read(N1),
+    ])
+}
+
+fn delete_exists_only_as_hint() -> Plan {
+    two_replicas_and_fallback([request(Put, Quorum, N1), hinted_write(Delete), late_read(N1)])
+}
+
+/// The write reaches no home replica, so anti-entropy cannot spread it.
+fn hinted_write(verb: Verb) -> Round {
+    request(verb, One, N3).during(N3_ISOLATED)
+}
+
+// -------------------------------------------------------------------------------------- tombstones
+
+fn write_arrives_after_purge() -> Plan {
+    let delay = Late(Duration::from_millis(PURGE_MS));
+    three_replicas([
+        request(Put, Quorum, N2).during([Fault::Message(message(N2, N3, Topic::Write), delay)]),
+        request(Delete, Quorum, N2),
+        late_read(N3),
+    ])
+}
+
+fn replica_is_away_past_grace_period() -> Plan {
+    three_replicas([
+        request(Put, Quorum, N2),
+        write_missed_by(N3, Delete),
+        request(Get, One, N1).after(PURGE_MS).during(N3_ISOLATED),
+        late_read(N3),
+    ])
+}
+
+fn key_is_recreated_after_purge() -> Plan {
+    three_replicas([
+        request(Put, Quorum, N2),
+        request(Delete, Quorum, N2),
+        request(Put, Quorum, N2).after(PURGE_MS),
+        late_read(N3),
+    ])
+}
+
+// --------------------------------------------------------------------------------- building blocks
+
+fn three_replicas(rounds: impl Into<Vec<Round>>) -> Plan {
+    Plan { cluster: Cluster { nodes: 3, rf: 3, is_thorough: false }, rounds: rounds.into() }
+}
+
+fn two_replicas_and_fallback(rounds: impl Into<Vec<Round>>) -> Plan {
+    Plan { cluster: Cluster { nodes: 3, rf: 2, is_thorough: false }, rounds: rounds.into() }
+}
+
+fn request(verb: Verb, level: Level, node: NodeNum) -> Round {
+    Round { requests: vec![PlannedRequest { node, delay_ms: 0, verb, level }], faults: Vec::new() }
+}
+
+fn late_read(replica: NodeNum) -> Round {
+    request(Get, One, replica).after(REPAIR_MS)
+}
+
+fn lost_writes(from: NodeNum, to: NodeNum) -> Fault {
+    Fault::Message(message(from, to, Topic::Write), Lost)
+}
+
+impl Round {
+    fn after(mut self, delay_ms: u64) -> Self {
+        for request in &mut self.requests {
+            request.delay_ms = delay_ms;
+        }
+        self
+    }
+
+    fn during(self, faults: impl Into<Vec<Fault>>) -> Self {
+        Self { faults: faults.into(), ..self }
+    }
+}
