@@ -111,7 +111,7 @@ fn members_in_types() {
     _ = ClusterId::founded;
     _ = ClusterId::founded_s;
     _ = Condition::settling;
-    _ = Condition::translate_date(any(), |_| any());
+    Condition::translate_date(any(), |_| any());
     _ = Edit::or_ttl;
     _ = Edit::deletes;
     _ = FeatureLevel::RESULTS_BY_TIME;
@@ -406,12 +406,12 @@ fn members_in_node() {
     _ = ConditionalWrites::answer;
     _ = ConditionalWrites::retire;
     _ = Coordinator::requests;
-    _ = EventLog::note(any(), any(), any(), "");
+    EventLog::note(any(), any(), any(), "");
     _ = EventLog::after;
     _ = FailureKind::is_answer;
     _ = Gossip::answer_node_info;
     _ = Gossip::refresh;
-    _ = Latest::<()>::change(any(), |_| any());
+    Latest::<()>::change(any(), |_| any());
     _ = Lister::answer;
     _ = Lister::page;
     _ = Lister::complete;
