@@ -108,7 +108,7 @@ fn original_version(world: &World, write: &Operation) -> Option<Version> {
 
 /// Checks that the hash sums of each disk match its rows, because anti-entropy compares copies by
 /// these sums.
-pub(super) fn hashes_match_rows(world: &World) -> Verdict {
+pub(crate) fn hashes_match_rows(world: &World) -> Verdict {
     for machine in &world.machines {
         for slot in world.slots() {
             if !machine.disk.hashes_match_rows(slot) {

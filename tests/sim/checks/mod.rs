@@ -33,6 +33,7 @@ pub(crate) mod watch;
 use crate::history::{Operation, Response};
 use crate::violation::{Verdict, Violation};
 use crate::world::World;
+pub(crate) use disks::hashes_match_rows;
 pub(crate) use order::missed_version;
 
 /// Runs the checks whose violations clients could notice by comparing their responses.
@@ -64,7 +65,7 @@ pub(crate) async fn all(world: &World) -> Verdict {
     invariants(world, &history)?;
 
     disks::acknowledged_writes_are_durable(world, &history)?;
-    disks::hashes_match_rows(world)?;
+    hashes_match_rows(world)?;
     disks::no_superseded_values_remain(world)?;
     locks::all(world)?;
 
@@ -86,7 +87,7 @@ pub(crate) async fn for_operator_run(world: &World) -> Verdict {
     no_violations_during_run(world)?;
     let events = events::of(&history);
     order::versions_increase(&events)?;
-    disks::hashes_match_rows(world)?;
+    hashes_match_rows(world)?;
     disks::no_superseded_values_remain(world)?;
 
     if !world.operator.has_lost_data() {

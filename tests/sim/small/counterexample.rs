@@ -83,10 +83,14 @@ fn settings_for(plan: &Plan) -> Settings {
     };
 
     if plan.waits_for_repair() {
-        // Frequent purges are expensive to simulate, and pointless without a tombstone.
-        let has_delete = plan.requests().any(|request| request.verb == Verb::Delete);
-        settings.grace = has_delete.then_some(SHORT_RETENTION);
         settings.hint_window = SHORT_RETENTION;
+        if plan.requests().any(|request| request.verb == Verb::Delete) {
+            settings.grace = Some(SHORT_RETENTION);
+        } else {
+            // The storage engine has its own rules for hints and hashes. Purges run without it,
+            // because its query for old tombstones would mask a mistake in the protocol's rule.
+            settings.sql = true;
+        }
     }
     settings
 }
@@ -117,19 +121,22 @@ async fn execute_and_check(world: &World, plan: &Plan, evidence: &Evidence) -> V
     }
     undisturbed_requests_succeed(plan, &history)?;
 
-    if let Err(violation) = check_disks(world, plan.cluster, &history).await {
+    if let Err(violation) = check_disks(world, plan, &history).await {
         evidence.broken_invariant.get_or_init(|| violation);
     }
     Ok(())
 }
 
-async fn check_disks(world: &World, cluster: Cluster, history: &[Operation]) -> Verdict {
+async fn check_disks(world: &World, plan: &Plan, history: &[Operation]) -> Verdict {
     if world.grace.is_some() && world.wait_for_purge().await.is_err() {
         let deletes = history.iter().filter(|op| op.request.action == Action::Delete);
         let explanation = "a tombstone remains long after its grace period";
         return Err(Violation::new("garbage collection", explanation).shown_by(deletes));
     }
-    if !cluster.is_thorough {
+    if plan.waits_for_repair() {
+        checks::hashes_match_rows(world)?;
+    }
+    if !plan.cluster.is_thorough {
         return checks::invariants(world, history);
     }
 
