@@ -11,6 +11,9 @@ use a3_ports::log;
 use rusqlite::{Connection, Row};
 
 /// Migration `n` is at index `n - 1`.
+///
+/// Never edit a released statement, not even a comment inside it. SQLite stores that text, so every
+/// existing database would count as damaged. Comments between statements are safe to edit.
 pub(crate) const MIGRATIONS: &[&str] = &[
     include_str!("../schema/0001.sql"),
     include_str!("../schema/0002.sql"),

@@ -1,9 +1,14 @@
--- 1: records, hints, floors, facts.
+-- Migration 1: records, hints, purge floors and node state.
 --
--- A record lies in order of (slot, key), so that a slot is one contiguous range. Small values lie in the row; large
--- ones would spill out of its page, so they have a table of their own (docs/internals/09-storage.md).
--- Columns of 64 unsigned bits are stored as the signed integer of the same bits.
--- A row is verified by its checksum, which covers key and record; `value` and `large` both NULL is a tombstone.
+-- WARNING: In every file of this directory, edit only the comments between statements. SQLite
+-- stores the text of a CREATE statement, including its comments and spacing, and every release
+-- compares that text at startup. Changing one word makes all existing databases count as damaged.
+--
+-- Records are ordered by (slot, key), so that each slot is one contiguous range. Small values are
+-- stored inline. Large ones would overflow the page, so they have their own table
+-- (docs/internals/09-storage.md). A row whose `value` and `large` are both NULL is a tombstone.
+-- Each row's checksum covers the key and the record. Unsigned 64-bit numbers are stored as signed
+-- integers with the same bits.
 
 CREATE TABLE records (
     slot          INTEGER NOT NULL,
@@ -57,7 +62,8 @@ CREATE TABLE floors (
     ballot_writer INTEGER NOT NULL
 ) STRICT;
 
--- Single values: topology, proposal (JSON), clock (the reserved reading, 8 bytes big-endian).
+-- Node state, with one row per item: for example, `topology` and `proposal` (JSON), and `clock`
+-- (the clock's reservation, 8 bytes, big-endian).
 CREATE TABLE facts (
     name     TEXT    PRIMARY KEY,
     body     BLOB    NOT NULL,

@@ -1,9 +1,11 @@
--- 2: registers.
+-- Migration 2: Paxos registers.
+-- Do not edit the statements or the comments inside them: see the warning in 0001.sql.
 --
--- What a key's register promised and accepted, for each key that a register operation touched. Reads of records never
--- look here. The ballot is NULL where nothing was accepted; then so is everything between it and the seal. From hlc on
--- the columns are those of `records`, for the record of the accepted state, and NULL where that state has none.
--- src/storage/register.rs says what lies in `state`, what the seal covers, and why one row holds both.
+-- Stores the promise and the accepted state of each key that has a register. Plain reads never use
+-- this table. The ballot and `state` are NULL until a proposal is accepted. The columns from `hlc`
+-- onward hold the accepted record in the format of `records`, or NULL if there is none.
+-- See src/storage/tables/register.rs for the encoding of `state`, what the checksum in `seal`
+-- covers, and why the promise and the accepted state share a row.
 
 CREATE TABLE registers (
     slot            INTEGER NOT NULL,

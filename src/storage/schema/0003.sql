@@ -1,7 +1,9 @@
--- 3: sums saved at a clean stop; where a register lies.
+-- Migration 3: counters saved at a clean shutdown, and a checksum for each register's key.
+-- Do not edit the statements or the comments inside them: see the warning in 0001.sql.
 --
--- What each slot that has records holds, for the next start (src/storage/saved.rs). Believed only while facts has the row
--- `sums`: 8 bytes big-endian, a checksum over these checksums in order.
+-- Stores the totals and Merkle tree leaves of each nonempty slot for the next startup
+-- (src/storage/index/saved_counters.rs). They are trusted only while `facts` contains the row
+-- `sums`, which is a checksum of these rows' checksums in order (8 bytes, big-endian).
 CREATE TABLE sums (
     slot       INTEGER PRIMARY KEY,
     keys       INTEGER NOT NULL,
@@ -11,6 +13,6 @@ CREATE TABLE sums (
     checksum   INTEGER NOT NULL         -- xxh3-64 of slot, the three counts and leaves
 ) STRICT;
 
--- xxh3-64 of slot and key alone: whose register it is stays known where what it promised is damaged. NULL in rows that an
--- older program wrote.
+-- An xxh3-64 hash of only the slot and key, so that a damaged register can still be attributed to
+-- its key. It is NULL in rows written before this migration.
 ALTER TABLE registers ADD COLUMN place INTEGER;

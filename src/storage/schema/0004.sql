@@ -1,8 +1,8 @@
--- 4: values that end.
+-- Migration 4: an index of records by expiry time.
+-- Do not edit the statements or the comments inside them: see the warning in 0001.sql.
 --
--- One row for each record with an end, in the order of their ends. A table of its own and no index of `records`: there an
--- index would make every replacement look for the row it replaces, also of the many that have no end. The token holds the
--- slot (its first byte).
+-- This is a separate table because an SQL index on `records` would make every overwrite look up the
+-- old row, even though most records never expire. The first byte of the token is the slot.
 CREATE TABLE ends (
     expires_at_ms INTEGER NOT NULL,
     token         INTEGER NOT NULL,

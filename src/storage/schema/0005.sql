@@ -1,7 +1,9 @@
--- 5: floors with a checksum, and seals.
+-- Migration 5: checksums and seals for purge floors.
+-- Do not edit the statements or the comments inside them: see the warning in 0001.sql.
 --
--- No program before this one raised a floor, so there is none to keep. A floor that was damaged would let a deleted key come
--- back, or refuse what is new: a database with one is set aside (src/storage/floors.rs).
+-- Floors were never raised before this migration, so the old table can be dropped. A damaged floor
+-- could resurrect a deleted key or reject new writes, so a database that contains one is set aside
+-- (src/storage/tables/floors.rs).
 
 DROP TABLE floors;
 

@@ -1,8 +1,9 @@
--- 6: where the tombstones are.
+-- Migration 6: an index of tombstones by slot and write time.
+-- Do not edit the statements or the comments inside them: see the warning in 0001.sql.
 --
--- One row for each tombstone, in the order in which a slot's were written. A table of its own and no index of `records`, as
--- for `ends`: only a write that leaves a tombstone, or takes one's place, meets it. A row here only says where to look
--- (src/storage/remains.rs).
+-- Like `ends`, this is a separate table rather than an SQL index, so that only writes that create
+-- or replace a tombstone touch it. An entry may be stale, so the purge checks the record itself
+-- (src/storage/query/tombstones.rs).
 CREATE TABLE tombstones (
     slot    INTEGER NOT NULL,
     written INTEGER NOT NULL,

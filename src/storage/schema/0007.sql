@@ -1,2 +1,4 @@
--- 7: `facts` may hold the disk's mark (src/protocol/rollback.rs). A program of schema 6 would take that row for damage, so it must
--- not open the database.
+-- Migration 7: `facts` may contain the disk's mark (src/protocol/repair/rollback.rs).
+--
+-- No table changes. A binary that only knows schema 6 would mistake the new row for damage, so the
+-- higher version keeps it from opening the database.

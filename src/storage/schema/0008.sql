@@ -1,6 +1,9 @@
--- 8: results of requests with an Idempotency-Key that have left their register (src/protocol/register/results.rs).
+-- Migration 8: idempotency results and access tokens.
+-- Do not edit the statements or the comments inside them: see the warning in 0001.sql.
 --
--- The rows of `registers` stay as they are. From now on `state` may have more than eight results, each with a time.
+-- Stores the results of requests with an Idempotency-Key after they are evicted from their register
+-- (src/protocol/register/results.rs). Existing rows of `registers` are unchanged, but `state` may
+-- now contain more than eight results, each with an expiry time.
 CREATE TABLE results (
     slot     INTEGER NOT NULL,
     id       BLOB    NOT NULL,          -- 16 bytes, big-endian: xxh3-128 of the Idempotency-Key's hash and the key

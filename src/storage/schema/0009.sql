@@ -1,7 +1,9 @@
--- 9: the record of a register may be a stub (src/protocol/register/stub.rs).
+-- Migration 9: a register's record may be a stub (src/protocol/register/stub.rs).
+-- Do not edit the statements or the comments inside them: see the warning in 0001.sql.
 --
--- Older programs left a copy of each value in its register. The writer replaces these copies in small steps, as the disk
--- may be full. This table has the place of the next step, or no row if there is nothing to do.
+-- Older releases left a copy of each value in its register. The writer replaces these copies in
+-- small batches, because the disk may be full. This table stores where the next batch starts, and
+-- is empty once the work is done.
 CREATE TABLE old_copies (
     slot INTEGER NOT NULL,
     key  BLOB    NOT NULL
