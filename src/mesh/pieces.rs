@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn value_waits_for_another_one_until_that_stalls() {
+    async fn reassembly_waits_for_capacity_until_the_earlier_value_stalls() {
         let limit = Reassembler::new(1);
         let mut first = limit
             .reassemble(split_into_pieces(huge(), true).take(1).chain(stream::pending()).map(Ok));

@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn late_call_goes_on_while_bytes_arrive() {
+    async fn overdue_call_continues_while_bytes_arrive() {
         assert_eq!(read(32 << 10).await, (true, 32));
         assert_eq!(read(17).await, (false, 5));
         assert_eq!(read(8 << 10).await, (false, 65));

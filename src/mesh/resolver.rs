@@ -174,7 +174,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn name_of_several_machines_stands_for_each_of_them() {
+    async fn seed_name_shared_by_several_machines_resolves_to_all_of_them() {
         let look_up = Arc::new(|name: &str| {
             let found = if name == "all" { ["10.0.0.2", "10.0.0.1"] } else { ["10.0.0.1", "::1"] };
             Ok(found.map(|ip| SocketAddr::new(ip.parse().unwrap(), 0)).to_vec())

@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn bare_key_is_a_whole_ca_unless_it_has_a_foreign_certificate() {
+    fn private_key_suffices_as_a_ca_unless_paired_with_a_foreign_certificate() {
         // `ring` leaves out the curve, which Helm and OpenSSL write between the two keys.
         let key = KeyPair::generate_for(KEY_ALGORITHM).unwrap();
         let inner = &key.serialized_der()[29..];

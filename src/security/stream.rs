@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn input_and_end_arrive_after_reads_that_found_nothing() {
+    async fn data_and_eof_arrive_after_reads_that_would_block() {
         let (mut client, mut server) = members().await;
         let exchange = async {
             assert!(server.read_u8().now_or_never().is_none());

@@ -122,7 +122,7 @@ mod tests {
     use crate::config::{ConfigSources, RawConfig, validate};
 
     #[test]
-    fn memory_is_the_lowest_limit_of_the_groups_or_half_of_the_machine() {
+    fn budget_is_the_lowest_cgroup_limit_or_half_of_physical_memory() {
         let memory = |groups: &str, files: &[(&str, &str)]| {
             let proc = [("/proc/self/cgroup", groups), ("/proc/meminfo", "MemTotal:   8 kB\n")];
             system_budget(&|path| {

@@ -130,7 +130,7 @@ mod tests {
     use uuid::Uuid;
 
     #[test]
-    fn member_that_renews_itself_is_not_whole() {
+    fn member_is_not_intact_during_its_renewal() {
         let fresh = Identity::fresh(NodeNum(1), InstanceId(Uuid::from_u128(1)));
         let member = Identity { cluster: Some(ClusterId(Uuid::from_u128(9))), ..fresh.clone() };
         assert!(!fresh.is_intact_member());

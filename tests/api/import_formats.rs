@@ -81,7 +81,7 @@ async fn json_values_are_stored_as_their_text() {
 }
 
 #[tokio::test]
-async fn import_that_stores_nothing_is_no_success() {
+async fn import_fails_if_no_line_is_valid() {
     let cluster = Cluster::single().await;
     let node = cluster.at(1);
     let result = refused(&node, "", "{\"kez\":\"a\"}\n{\"kez\":\"b\"}\n").await;

@@ -130,7 +130,7 @@ async fn repair_reports_its_progress_and_stays_listed() {
 
 /// Peers take a second or two to reconnect to a node that has just restarted.
 #[tokio::test]
-async fn repair_right_after_a_return_succeeds() {
+async fn repair_succeeds_right_after_a_node_restarts() {
     let mut cluster = Cluster::of_three().await;
     cluster.stop(3).await;
     eventually("the stopped node is reported as down", async || {

@@ -26,7 +26,7 @@ async fn listed(client: &Holder, name: &str) -> Vec<Value> {
 }
 
 #[tokio::test]
-async fn revocation_ends_the_token_or_fails() {
+async fn revocation_either_invalidates_the_token_or_fails() {
     let (cluster, signer) = secured(1).await;
     let admin = Holder::new(cluster.at(1), &signer, &token("admin", admin()));
     let (id, text) = created(&admin, "shop").await;
@@ -93,7 +93,7 @@ async fn request_fails_if_its_token_is_revoked_before_the_body() {
 }
 
 #[tokio::test]
-async fn node_without_the_others_creates_tokens_only_for_commands() {
+async fn isolated_node_creates_tokens_only_for_the_cli() {
     let (mut cluster, signer) = secured(3).await;
     let admin = Holder::new(cluster.at(1), &signer, &token("admin", admin()));
     let command = AccessToken::for_cli(token("c", limited("", "")).id, u64::from(u32::MAX));
@@ -113,7 +113,7 @@ async fn node_without_the_others_creates_tokens_only_for_commands() {
 }
 
 #[tokio::test]
-async fn refusal_names_its_cause_to_pages_of_other_origins() {
+async fn cross_origin_pages_can_read_why_a_token_was_rejected() {
     const ORIGIN: &str = "https://app.example";
     let signer = new_signer();
     let mut setup = Setup::default();

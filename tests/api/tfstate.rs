@@ -82,7 +82,7 @@ async fn state_may_be_larger_than_other_values() {
 }
 
 #[tokio::test]
-async fn state_stays_when_the_body_is_no_object_or_a_condition_is_false() {
+async fn state_is_unchanged_if_the_body_is_not_an_object_or_a_condition_fails() {
     let cluster = Cluster::single().await;
     let node = cluster.at(1);
     let path = "/tfstate/s";

@@ -246,7 +246,7 @@ async fn read_all(holder: &Holder, keys: &BTreeSet<String>) -> Vec<Value> {
 }
 
 #[tokio::test]
-async fn random_tokens_get_what_the_administrator_gets_cut_to_their_prefixes() {
+async fn random_tokens_see_the_same_data_as_an_administrator_within_their_prefixes() {
     let (cluster, signer) = secured(1).await;
     let admin = Holder::new(cluster.at(1), &signer, &token("admin", admin()));
     for round in 0..12 {
@@ -333,7 +333,7 @@ async fn limited_token_sees_only_the_traces_of_its_keys() {
 }
 
 #[tokio::test]
-async fn only_an_administrator_imports_lines_ahead_of_the_time_or_over_the_limit() {
+async fn only_an_administrator_may_import_future_versions_or_oversized_values() {
     let signer = new_signer();
     let mut setup = Setup::default();
     setup.http.tokens = Some(signer.clone());
@@ -396,7 +396,7 @@ async fn batches_and_imports_check_each_key() {
 }
 
 #[tokio::test]
-async fn revoked_token_ends_at_all_nodes_with_its_streams() {
+async fn revocation_applies_on_all_nodes_and_closes_open_streams() {
     let (cluster, signer) = secured(3).await;
     let admin = Holder::new(cluster.at(1), &signer, &token("admin", admin()));
     let wanted = json!({ "name": "shop", "read": [""], "ttl": "1h" }).to_string();
@@ -472,7 +472,7 @@ async fn node_that_was_down_learns_of_revocations_before_it_serves() {
 }
 
 #[tokio::test]
-async fn cluster_that_gets_tokens_gives_none_to_strangers() {
+async fn anonymous_clients_cannot_create_tokens_while_a_cluster_is_being_secured() {
     let signer = new_signer();
     let mut setup = Setup::default();
     setup.http.tokens = Some(signer.clone());

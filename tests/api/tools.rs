@@ -143,7 +143,7 @@ async fn digest_in_a_trailer_is_verified() {
 }
 
 #[tokio::test]
-async fn allow_has_the_methods_of_other_tools() {
+async fn allow_header_lists_webdav_and_locking_methods() {
     let cluster = Cluster::single().await;
     for (path, end) in [("/kv/k", ",PROPFIND"), ("/tfstate/k", ",LOCK,UNLOCK"), ("/batch", "POST")]
     {
@@ -246,7 +246,7 @@ fn basic(name: &str, password: &str) -> String {
 }
 
 #[tokio::test]
-async fn basic_has_the_grants_of_its_token() {
+async fn basic_auth_has_the_permissions_of_its_token() {
     let (cluster, signer) = secured(1).await;
     let text = signer.sign(&token("tool", limited("r/", "w/")));
     let valid = basic("anyone", &text);
@@ -272,7 +272,7 @@ async fn basic_has_the_grants_of_its_token() {
 }
 
 #[tokio::test]
-async fn basic_does_not_count_from_another_site() {
+async fn basic_auth_is_rejected_in_cross_site_requests() {
     let (cluster, signer) = secured(1).await;
     let valid = basic("me", &signer.sign(&token("tool", limited("", ""))));
     let own = format!("http://{}/console", cluster.client_address(1));

@@ -142,7 +142,7 @@ async fn updates_keep_the_expiry_time_and_take_conditions() {
 }
 
 #[tokio::test]
-async fn repeat_returns_the_first_result_at_every_node() {
+async fn retry_returns_the_original_result_at_every_node() {
     let cluster = Cluster::of_three().await;
     let patch_once = async |number, name, query| {
         let path = format!("/kv/n?{query}");

@@ -137,7 +137,7 @@ fn cycles_are_found_but_reexports_and_tests_are_ignored() {
 }
 
 #[test]
-fn folders_use_each_other_through_different_files() {
+fn directory_cycle_is_found_without_a_file_cycle() {
     let files = [
         ("src/a/b.rs", "use crate::c::d::D;"),
         ("src/a/e.rs", ""),

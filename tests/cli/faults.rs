@@ -168,7 +168,7 @@ fn snapshot(port: u16) -> Result<Value, String> {
 }
 
 #[test]
-fn each_fault_shows_and_ends() {
+fn each_fault_takes_effect_and_can_be_healed() {
     let cluster = Cluster::start(&THREE_NODES);
     let version = |line: &str| {
         let receipt: Value = serde_json::from_str(&cluster.run_until_ok(line)).unwrap();
@@ -229,7 +229,7 @@ fn each_fault_shows_and_ends() {
 }
 
 #[test]
-fn console_reaches_a3_dev_only_from_its_own_page_and_with_known_words() {
+fn dev_endpoint_accepts_only_known_commands_from_the_same_origin() {
     let Cluster { dev: _dev, dir: _dir, port } = Cluster::start(&ONE_NODE);
     let slow = r#"{"do":"slow","node":1,"ms":5}"#;
     let long = format!("{slow}{}", " ".repeat(9000));
@@ -278,7 +278,7 @@ fn console_lists_lessons_and_gets_the_result_of_a_step_at_another_node() {
 }
 
 #[test]
-fn console_runs_an_own_lesson_and_checks_a_challenge_after_a_cut_of_groups() {
+fn console_runs_a_custom_lesson_and_checks_a_challenge_after_a_partition() {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, "# Mine\n\n    $ N=$((N + 1)); echo $((N / 3))\n    ~ 1\n").unwrap();
     let own = ["--lesson", file.path().to_str().unwrap()];
@@ -332,7 +332,7 @@ fn secured_console_needs_the_token_of_an_administrator() {
 }
 
 #[test]
-fn node_that_a3_dev_did_not_start_has_nothing_of_it() {
+fn dev_endpoint_is_absent_unless_a3_dev_started_the_node() {
     let dir = tempfile::tempdir().unwrap();
     let port = free_ports();
     let mut command = Command::new(env!("CARGO_BIN_EXE_a3"));
@@ -351,7 +351,7 @@ fn node_that_a3_dev_did_not_start_has_nothing_of_it() {
 }
 
 #[test]
-fn promised_zeros_are_zeros_under_every_fault() {
+fn promised_zeros_hold_under_every_fault() {
     let start = |interval: &str| {
         let cluster = Cluster::start(&["--load"]);
         assert!(cluster.run_ok("dev load").contains("quorum with a condition"));

@@ -35,7 +35,7 @@ fn get(url: &str) -> String {
 }
 
 #[test]
-fn each_line_of_the_banner_works_in_its_order() {
+fn banner_commands_work_in_the_order_shown() {
     let home = tempfile::tempdir().unwrap();
     let (dev, banner) = dev(home.path(), "");
     assert!(banner.contains("3 nodes, 2 copies"), "{banner}");

@@ -67,7 +67,7 @@ fn examples_of_the_data_commands_work() {
 }
 
 #[test]
-fn patterns_and_empty_input_get_a_hint_and_keep_their_result() {
+fn wildcards_and_empty_input_succeed_with_a_hint() {
     let terminal = Terminal::start();
     for (line, hint) in [
         ("a3 put test/a -- -", "stdin was empty"),
@@ -120,7 +120,7 @@ fn add_and_merge_change_the_value() {
 }
 
 #[test]
-fn habits_work_or_name_the_right_command() {
+fn commands_from_other_tools_work_or_suggest_the_equivalent() {
     let terminal = Terminal::start();
     terminal.run_ok("a3 set a 1 --ttl 1h30m");
     terminal.run_ok("a3 SET b 2");
@@ -175,7 +175,7 @@ fn import_says_what_is_missing_and_how_to_go_on() {
 }
 
 #[test]
-fn messages_name_the_key_and_count_in_the_singular() {
+fn messages_name_the_key_and_use_the_singular_for_one_item() {
     let terminal = Terminal::start();
     assert_eq!(terminal.run("a3 get x"), (3, String::new(), "a3: key \"x\" not found\n".into()));
     assert!(terminal.run("a3 touch x 1h").2.starts_with("a3: key \"x\" not found\n"));

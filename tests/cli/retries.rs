@@ -62,7 +62,7 @@ fn request_goes_to_the_next_node_only_if_it_cannot_be_applied_twice() {
 }
 
 #[test]
-fn outcome_stays_unknown_until_a_repeat_has_a_result() {
+fn outcome_stays_unknown_until_a_retry_returns_a_result() {
     let (node, keys) = node(&[UNKNOWN, REFUSED, REFUSED, REFUSED, UNKNOWN, DONE]);
     let (code, _, stderr) = node.run(&["add", "k"]);
     let key = keys.try_recv().unwrap().unwrap();

@@ -32,7 +32,7 @@ fn first_ready_node_of_a_list_is_used() {
 
 /// Imitates a paused node: the kernel accepts the connection, but no response arrives.
 #[test]
-fn paused_node_is_given_up_a_second_after_the_timeout() {
+fn request_to_a_paused_node_is_abandoned_a_second_after_the_timeout() {
     let paused = TcpListener::bind("127.0.0.1:0").unwrap();
     let paused = paused.local_addr().map(|address| (paused, address.to_string())).unwrap();
 

@@ -93,7 +93,7 @@ fn request_repeated_at_another_node_is_applied_once() {
 /// Finds: a rejection based on an earlier write in the same ballot, even though that write is lost.
 #[test]
 #[ignore = "long: .ci/run --all runs it"]
-fn creates_that_share_a_ballot_have_one_winner_with_a_third() {
+fn two_batched_creates_and_a_competing_one_have_one_winner() {
     let both = Op::Both(write_if(Precondition::Absent, 1), write_if(Precondition::Absent, 2));
     search(None, vec![(vec![both], 2), (vec![propose(Precondition::Absent, 3)], 1)]);
 }
@@ -101,7 +101,7 @@ fn creates_that_share_a_ballot_have_one_winner_with_a_third() {
 /// Two additions share a ballot, and a third one may come before or after them.
 #[test]
 #[ignore = "long: .ci/run --all runs it"]
-fn additions_that_share_a_ballot_have_sums_of_their_own_beside_a_third() {
+fn two_batched_additions_and_a_competing_one_return_distinct_sums() {
     let add = add_up_to(9);
     search(None, vec![(vec![Op::Both(add, add)], 2), (vec![Op::Propose(add)], 1)]);
 }

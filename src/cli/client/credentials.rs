@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn token_is_sent_only_where_nobody_can_read_it() {
+    fn only_loopback_addresses_count_as_this_machine() {
         for address in ["localhost:8001", "127.0.0.1:8001", "[::1]:8001"] {
             assert!(is_on_this_machine(&format!("http://{address}")), "{address}");
         }

@@ -121,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn running_nodes_count_only_for_an_address_of_their_cluster() {
+    fn running_nodes_are_listed_only_if_the_address_belongs_to_their_cluster() {
         let row = |(state, node): (&str, u16)| {
             let http = format!("h:{node}");
             let row = json!({"node": node, "state": state, "http": http, "mesh": "",

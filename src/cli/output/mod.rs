@@ -263,7 +263,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_short_and_unknown_ones_a_dash() {
+    fn time_is_shown_to_the_second_or_as_a_dash_if_unknown() {
         assert_eq!(format_time(Some(1000)), "01 Jan 1970 00:00:01");
         assert_eq!([format_time(None), format_time(Some(u64::MAX))], ["-", "-"]);
     }

@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn progress_has_a_share_if_the_total_is_known() {
+    fn progress_shows_a_percentage_if_the_total_is_known() {
         let text = |total, bytes| {
             let line = TransferProgressLine::new("sent").with_total(total);
             line.text(bytes, Duration::from_secs(2))

@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn each_habit_gets_its_advice_and_no_guess() {
+    fn commands_from_other_tools_get_advice_instead_of_a_spelling_suggestion() {
         let mut cli = Cli::command();
         for (names, advice) in UNKNOWN_COMMAND_ADVICE {
             for name in *names {

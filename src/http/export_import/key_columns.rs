@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn key_has_each_column_and_the_value_is_the_row() {
+    fn key_joins_the_key_columns_and_value_is_the_whole_row() {
         let columns = KEY_COLUMNS.read(b"user id,day").unwrap();
         let row = r#"{"day": 1.50, "User-Id": "\u00e9", "tags": [1]}"#;
 

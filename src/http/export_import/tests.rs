@@ -246,7 +246,7 @@ fn imported_row(row: &str) -> Result<ParsedLine, LineError> {
 }
 
 #[test]
-fn spreadsheet_runs_no_cell_of_an_export() {
+fn export_encodes_cells_that_a_spreadsheet_would_run_as_formulas() {
     let formula = "=HYPERLINK(\"http://a\";\"b\")";
     let hidden = format!("a;{formula};b");
     let lines = format!("a\n{formula}");

@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn bulk_shares_leave_the_headroom_to_ordinary_ones() {
+    fn bulk_requests_leave_headroom_for_small_ones() {
         let limit = SharedLimit::new(100);
         let [greedy, other] = [1, 2].map(|last| Requester::from_address([10, 0, 0, last].into()));
 

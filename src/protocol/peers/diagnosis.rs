@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn peer_is_slow_if_neither_the_others_nor_its_zone_explain_it() {
+    fn peer_is_slow_unless_general_load_or_distance_explains_its_latency() {
         for (measured, is_slow, reason) in [
             (&[(300, 1, false), (1, 1, false)][..], true, "the other peer is fast"),
             (&[(300, 300, false), (1, 1, false)], true, "it was slow from the start"),
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn node_without_calls_is_unreached_only_if_others_reply_to_it() {
+    fn node_without_incoming_calls_is_unreachable_only_if_peers_reply_to_it() {
         let without_calls =
             |measures| steady_report(&Measurements { gets_no_calls: true, ..measures });
         assert_eq!(

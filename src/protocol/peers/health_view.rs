@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn far_zone_is_asked_last_and_all_nodes_agree_that_it_does_not_propose() {
+    fn distant_zone_is_read_last_and_not_chosen_as_proposer() {
         assert_eq!(readers(&health_view(1, ZONES, &[]), [3, 2, 1]), [1, 2, 3]);
         assert_eq!([1, 2, 3].map(|me| proposer(&health_view(me, ZONES, &[]), [3, 2, 1])), [2; 3]);
         assert_eq!(health_view(1, ZONES, &[]).degraded(), []);

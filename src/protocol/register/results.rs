@@ -130,7 +130,7 @@ mod tests {
     use crate::quorum::{Replies, Reply};
 
     #[test]
-    fn result_leaves_only_if_the_whole_majority_has_stored_it() {
+    fn result_is_evicted_only_if_every_replica_of_the_quorum_has_stored_it() {
         let result = |key| IdempotencyRecord {
             request: IdempotencyId { key, request: key },
             answer: IdempotentResult::Replaced,

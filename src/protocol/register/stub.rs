@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn copy_stays_while_it_is_newer_than_the_row_or_a_small_equal_one() {
+    fn register_keeps_its_value_if_newer_than_the_row_or_equal_and_small() {
         let accepted = record(v(5, 2), "value");
         for (row, copy_bytes_max, keeps_value) in [
             (record(v(5, 0), "older"), 0, true),

@@ -360,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn only_copies_are_found_slot_by_slot() {
+    fn slots_with_a_sole_replica_are_identified() {
         let mut topology = (**ring(3, 2).topology()).clone();
         topology.ring[5] = vec![NodeNum(1)];
         topology.ring[6] = vec![NodeNum(2)];

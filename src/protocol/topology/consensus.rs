@@ -367,7 +367,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn one_epoch_has_one_topology(
+        fn at_most_one_topology_is_chosen_per_epoch(
             members in 3u16..6,
             steps in prop::collection::vec((0u8..4, any::<u8>(), any::<bool>()), 1..12),
         ) {

@@ -423,7 +423,7 @@ mod tests {
     }
 
     #[test]
-    fn every_majority_of_sources_has_the_last_whole_replica() {
+    fn every_majority_of_sources_includes_the_last_intact_replica() {
         let old = begin(&initial_topology(5, 3), &TopologyRequest::ReplicationFactor(5)).unwrap();
         let slot = Slot::all()
             .find(|slot| old.previous_replicas(*slot).unwrap().contains(&NodeNum(1)))

@@ -145,7 +145,7 @@ fn damage_found_during_a_renewal_sets_the_database_aside() {
 }
 
 #[test]
-fn log_has_bytes_after_an_interrupted_renewal() {
+fn log_is_not_empty_after_an_interrupted_renewal() {
     let dir = tempfile::tempdir().unwrap();
     stopped_member(dir.path(), FORGET);
 

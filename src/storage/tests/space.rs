@@ -37,7 +37,7 @@ fn is_stored(store: &SqliteStore, number: usize) -> bool {
 
 #[test]
 #[cfg(target_os = "linux")]
-fn space_of_deleted_values_returns_and_is_used_again() {
+fn space_of_deleted_values_is_reclaimed_and_reused() {
     let dir = tempfile::tempdir().unwrap();
     let file = || std::fs::metadata(dir.path().join("a3.db")).unwrap();
     let store = open(dir.path());

@@ -546,7 +546,7 @@ proptest! {
     }
 
     #[test]
-    fn story_stays_true(timeline in timelines(70)) {
+    fn story_preserves_order_and_state_and_accounts_for_omitted_events(timeline in timelines(70)) {
         let is_anomaly = |event: &TimelineEvent| event.anomaly.is_some();
         let is_fault = |event: &TimelineEvent| event.kind == EventKind::Fault;
         let is_request = |event: &TimelineEvent| event.kind == EventKind::Request;

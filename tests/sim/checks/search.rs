@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn operation_without_end_may_happen_late_or_never() {
+    fn unfinished_operation_may_take_effect_late_or_never() {
         let late = [Swap(0, 1, 0, None), Swap(0, 0, 5, Some(6)), Swap(1, 1, 7, Some(8))];
         assert_eq!(search(&late, 0), SearchResult::Found);
 

@@ -339,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn only_complete_backups_of_the_same_cluster_displace_one() {
+    fn only_complete_backups_of_the_same_cluster_count_toward_retention() {
         let complete = ("a", true, 1);
         let partial = ("a", false, 1);
         let other = ("b", true, 1);

@@ -494,7 +494,7 @@ mod tests {
     }
 
     #[test]
-    fn value_of_another_program_loses_all_additions() {
+    fn overwrite_by_another_program_counts_earlier_additions_as_lost() {
         let mut history = History::new();
         let first = history.read(1, None);
         history.acknowledge(&first, 1);

@@ -352,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn header_of_two_rows_is_named() {
+    fn two_row_header_is_rejected_with_advice() {
         for start in
             ["Person,,Contact\nid,name,email\n", "id,Name,Name\n,first,last\n", "A,B\nkey,value\n"]
         {

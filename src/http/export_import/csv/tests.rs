@@ -123,7 +123,7 @@ fn unclosed_quote_is_reported_at_first_line_of_its_row() {
 }
 
 #[test]
-fn file_of_a_spreadsheet_gives_the_records_of_the_clean_file() {
+fn spreadsheet_dialects_parse_to_the_same_records_as_plain_csv() {
     let clean = "key,value,ttl\na,1,\nb,\"x;y\",1h\nc,,\n";
     let expected: Vec<_> =
         parse_rows(clean.as_bytes(), 100, 1000).unwrap().into_iter().map(|(_, row)| row).collect();

@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn losers_return_one_after_the_other_with_the_newest_record() {
+    async fn rejections_are_staggered_and_carry_the_newest_record() {
         let queue = ProposalQueue::default();
         let started_at = Instant::now();
         let losers = (0..16).map(|_| enqueue(&queue, 1).unwrap()).map(async |ticket| {

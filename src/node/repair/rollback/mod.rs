@@ -445,7 +445,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn loss_shown_while_serving_is_kept_for_the_next_start() {
+    async fn rollback_detected_while_serving_is_recorded_for_the_next_start() {
         let disk = disk(|me| me.unconfirmed_mark = Some(5));
         let tasks = Arc::default();
         let detector = start_on(&disk, &tasks);

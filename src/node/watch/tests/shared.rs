@@ -82,7 +82,7 @@ async fn resumed_watch_moves_to_the_feed_under_writes_with_each_change_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn write_that_was_on_one_replica_when_a_watch_began_is_reported_at_its_next_copy() {
+async fn partial_write_from_before_a_watch_is_reported_when_it_reaches_another_replica() {
     let cluster = three_nodes(3);
     let mut earlier = shared_watches(&cluster, &[""; 3]).await;
 
@@ -118,7 +118,7 @@ async fn watch_that_falls_behind_the_feed_reads_the_logs_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn late_copies_of_old_versions_bring_a_later_watch_only_the_newest_one() {
+async fn new_watch_reports_only_the_newest_of_several_delayed_versions() {
     let cluster = three_nodes(3);
     let _earlier = shared_watches(&cluster, &[""; 3]).await;
     cluster.down.lock().push(THREE);

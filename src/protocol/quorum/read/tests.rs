@@ -160,7 +160,7 @@ fn no_request_is_sent_if_the_level_cannot_be_met() {
 }
 
 #[test]
-fn read_of_a_moving_slot_asks_although_one_set_cannot_be_met() {
+fn read_of_a_moving_slot_is_sent_even_if_one_write_set_lacks_a_quorum() {
     let placement = placement(&[&[1, 2], &[2, 3]], &[]);
     let mut machine = ReadMachine::new(placement, Level::Linearizable, Hlc::ZERO, false);
     let first_is_down =

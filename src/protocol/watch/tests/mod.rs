@@ -60,7 +60,7 @@ fn page(boot: u64, seq: u64, reaches: bool, changes: Vec<KeyChange>) -> ChangesP
 }
 
 #[test]
-fn watch_has_caught_up_with_a_feed_once_it_has_read_the_busy_members_and_a_cover() {
+fn watch_catches_up_once_it_has_read_all_busy_members_and_covered_all_slots() {
     let [one, two, three] = [1, 2, 3].map(NodeNum);
     let mut watch = WatchMachine::new(ring(1, 3, 3), all_slots(), None).unwrap();
     for node in [one, two, three] {

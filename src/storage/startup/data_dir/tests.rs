@@ -34,7 +34,7 @@ fn readable_database_files_become_private_on_open() {
 }
 
 #[test]
-fn emptied_log_is_damage_only_if_it_had_bytes() {
+fn empty_log_is_damage_only_if_it_was_not_empty_before() {
     let dir = tempfile::tempdir().unwrap();
     let data_dir = DataDir::open(dir.path()).unwrap();
     let killed = member(&data_dir);

@@ -119,7 +119,7 @@ fn scrub_finds_the_damage_of_a_cached_row_and_removes_it_from_the_cache() {
 
 /// The cache has space for two of the keys, so readers add rows all the time.
 #[test]
-fn reads_beside_writes_see_each_acknowledged_version_and_never_go_back() {
+fn concurrent_reads_see_acknowledged_writes_and_are_monotonic() {
     const WRITES: u64 = 2000;
     let dir = tempfile::tempdir().unwrap();
     let store = open_with(Options {

@@ -9,7 +9,7 @@ use crate::cli::dev::lessons::lesson::{
 use crate::cli::reference::markup::Screen;
 
 #[test]
-fn example_of_the_docs_has_all_parts_of_a_lesson() {
+fn example_in_the_docs_parses_as_a_complete_lesson() {
     let page = include_str!("../../../../../docs/learn/README.md");
     let example = page.split("```markdown\n").nth(1).unwrap().split("````").next().unwrap();
     let json = serde_json::to_value(parse(example).unwrap()).unwrap();
@@ -73,7 +73,7 @@ const CHALLENGE: &str = "# T\n<!-- timeline: k -->\nOne\ntwo\n\n    $ a\n\nWhy\n
     <details><summary>Solution</summary>\n\n    $ b\n\nEnd\n</details>\n";
 
 #[test]
-fn spellings_that_github_shows_alike_are_the_same_lesson() {
+fn markdown_variants_parse_as_the_same_lesson() {
     // The JSON omits the line numbers, which differ.
     let read = |page: &str| parse(page).map(|lesson| serde_json::to_value(lesson).unwrap());
     let expected = Ok(read(CHALLENGE).unwrap());

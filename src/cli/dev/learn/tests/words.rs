@@ -25,7 +25,7 @@ fn marked_words_are_in_the_glossary() {
 }
 
 #[test]
-fn words_that_errors_name_are_known() {
+fn explain_topics_mentioned_in_errors_exist() {
     assert!(find(UNKNOWN_OUTCOME_TOPIC).is_some());
     for (code, word) in EXPLAIN_TOPICS {
         assert!(find_problem(code).is_some(), "{code}");
@@ -34,7 +34,7 @@ fn words_that_errors_name_are_known() {
 }
 
 #[test]
-fn words_that_pages_and_messages_name_are_known() {
+fn explain_topics_mentioned_in_docs_and_messages_exist() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut paths = Vec::from(["src", "docs", "console", "README.md"].map(|name| root.join(name)));
     let mention = regex::Regex::new("a3 explain ([a-z][a-z_ -]*)").unwrap();

@@ -131,7 +131,7 @@ async fn probes_keep_the_median_clock_of_an_idle_node_current() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn value_does_not_expire_by_a_wrong_clock_after_a_late_reply() {
+async fn wrong_clock_does_not_expire_a_value_after_a_late_reply() {
     let w = world(2, 2).with_clock_samples(1);
     let key = w.key(2);
     let version = version_ahead(0);
@@ -155,7 +155,7 @@ async fn value_does_not_expire_by_a_wrong_clock_after_a_late_reply() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn ttl_does_not_start_by_a_wrong_clock_after_a_late_promise() {
+async fn wrong_clock_does_not_shorten_a_ttl_after_a_late_promise() {
     let w = world(3, 3).with_clock_samples(2);
     w.clock.set(NOW_MS - 90_000);
     let conditional = ConditionalWrites::new(&w.coordinator.parts, &w.coordinator);

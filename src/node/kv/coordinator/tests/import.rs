@@ -111,7 +111,7 @@ async fn import_below_the_purge_floor_stores_no_record_or_hint() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn version_below_a_purged_one_is_older_whenever_it_was_written() {
+async fn version_below_the_purge_floor_is_older_regardless_of_its_write_time() {
     let world = world(3, 3);
     let key = world.key(1);
     for node in 1..=3 {

@@ -40,7 +40,7 @@ fn pair_with_damage_on(nodes: &[NodeNum]) -> Pair {
 }
 
 #[tokio::test(start_paused = true)]
-async fn damage_that_a_comparison_meets_is_restored_within_seconds() {
+async fn damage_found_by_a_comparison_is_repaired_within_seconds() {
     for node in [ONE, OTHER] {
         let pair = pair_with_damage_on(&[node]);
 

@@ -96,7 +96,7 @@ async fn own_seed_that_lost_its_disk_rejoins_when_a_member_contacts_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn node_neither_joins_nor_bootstraps_after_a_caller_that_does_not_list_it() {
+async fn node_neither_joins_nor_bootstraps_when_contacted_by_a_foreign_cluster() {
     let world = World::new(1, 2);
     let [one, two] = [1, 2].map(|node| world.start(&new_disk(node, node.into())));
     let foreign = wait_for_one_cluster(&[&one, &two]).await;

@@ -21,7 +21,7 @@ fn batch(
 }
 
 #[test]
-fn write_after_a_loss_continues_above_it_unless_the_key_is_newer() {
+fn version_after_data_loss_exceeds_both_the_base_version_and_the_stored_one() {
     let base = v(8, 0);
     for (row, next) in [(None, v(8, 2)), (Some(v(5, 2)), v(8, 2)), (Some(v(9, 0)), v(9, 2))] {
         let mut machine = batch([proposal(1, Condition::default())], None);
@@ -230,7 +230,7 @@ fn retry_of_a_rejected_update_fails_even_if_it_would_now_succeed() {
 }
 
 #[test]
-fn unfit_update_is_unknown_while_its_result_may_be_chosen() {
+fn rejected_update_is_unknown_while_its_result_may_be_chosen() {
     let mut replicas = Replicas::new(3);
     decide(&mut replicas, 10, &[add(1, 2)]);
 

@@ -172,7 +172,7 @@ fn write_time_is_never_before_that_of_the_base() {
 }
 
 #[test]
-fn last_count_carries_into_the_writer_until_there_is_none() {
+fn count_overflow_carries_into_the_writer_until_versions_are_exhausted() {
     let last = |writer| Version { writer: WriterId(writer), ..v(5, u32::MAX - 1) };
     let mut replicas = Replicas::holding([Some(last(1)); 3]);
     replicas.run(&mut machine(1, replace()), b(10), EVERYWHERE);
