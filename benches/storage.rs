@@ -1,10 +1,10 @@
-//! Measures the storage on this machine: `cargo bench --bench storage [shapes|store]`. Each of the
+//! Benchmarks the storage layer: `cargo bench --bench storage [shapes|store]`. Each of the
 //! two benchmarks takes a minute or two.
 //!
 //! - `shapes` compares layouts of the record table, in plain SQL.
 //!   docs/internals/09-storage.md uses its results.
-//! - `store` sends requests to the real store through its port. The number of pending requests is
-//!   fixed.
+//! - `store` sends requests to the real store through the `Store` trait, keeping a fixed number
+//!   of them in flight.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 use std::path::Path;
@@ -46,10 +46,10 @@ fn slot_of(key: &Key) -> u8 {
 
 // ------------------------------------------------------------------------------------------ shapes
 
-/// One way to lay records out.
+/// A candidate layout for the record table.
 struct Shape {
     page_bytes: usize,
-    /// Values up to this size lie in the row.
+    /// Values up to this size are stored inline in the row.
     inline_bytes_max: usize,
 }
 
@@ -95,7 +95,7 @@ fn measure_shape(shape: &Shape, value_bytes: usize, keys: u64) {
     let conn = connect(&path, shape);
     conn.execute_batch(SCHEMA).unwrap();
     let entropy = SystemEntropy::default();
-    // Inserted in an order that is random for the table, as keys are hashed into slots.
+    // Keys are hashed into slots, so the table sees these inserts in random order.
     let insert = rate(keys, |from| put_batch(&conn, shape, value_bytes, 1, from..from + BATCH));
     let updates = 40_000;
     let update = rate(updates, |from| {
@@ -146,7 +146,7 @@ fn read_rate(reader: &Connection, keys: u64, value_bytes: usize) -> f64 {
     })
 }
 
-/// Each round writes other values: SQLite leaves a page alone that would not change.
+/// Each round writes different values, because SQLite skips pages that would not change.
 fn put_batch(
     conn: &Connection,
     shape: &Shape,
@@ -180,7 +180,7 @@ fn put_batch(
     conn.execute_batch("COMMIT").unwrap();
 }
 
-/// Rows a second over batches that together have that many.
+/// Runs enough batches to process `rows` rows, and returns the rows per second.
 fn rate(rows: u64, mut batch: impl FnMut(u64)) -> f64 {
     let started = Instant::now();
     for from in (0..rows).step_by(BATCH as usize) {
@@ -258,7 +258,7 @@ fn store() {
             write(entropy.below(KEYS), hlc)
         });
         println!(
-            "put, {many:>3} under way: {}  log {} MiB",
+            "put, {many:>3} in flight: {}  log {} MiB",
             puts.text(),
             store.totals().wal_bytes >> 20
         );
@@ -268,7 +268,7 @@ fn store() {
             let key = key(entropy.below(KEYS));
             ReplicaRequest::Read { key, part: ReadPart::Record, hints: false }
         });
-        println!("get, {many:>3} under way: {}", gets.text());
+        println!("get, {many:>3} in flight: {}", gets.text());
     }
     for many in [1, 16, 64] {
         let mut open = None;
@@ -282,7 +282,7 @@ fn store() {
             }
             Some((number, ballot)) => accept(number, ballot),
         });
-        println!("prepare and accept in turn, {many:>3} under way: {}", steps.text());
+        println!("prepare and accept alternately, {many:>3} in flight: {}", steps.text());
     }
     let started = Instant::now();
     store.close();
@@ -323,7 +323,7 @@ impl Measured {
     }
 }
 
-/// Keeps that many requests under way until `total` were answered or the time is over.
+/// Keeps `many` requests in flight until `total` have completed or `limit` has elapsed.
 fn under_way(
     store: &dyn Store,
     many: u64,

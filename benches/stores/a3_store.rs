@@ -1,4 +1,4 @@
-//! a3.store by HTTP/1.1, with one connection for each client, or one to each node if it follows routes.
+//! An HTTP/1.1 client for a3.store. It uses one connection, or one per node if it follows routes.
 
 use std::collections::HashMap;
 use std::io::Write as _;
@@ -12,10 +12,10 @@ use crate::{Client, LOCK_TTL_SECONDS, Operation, Result, Version, connect};
 
 pub(crate) struct Http {
     streams: Vec<TcpStream>,
-    /// The stream to the proposer of each key.
+    /// For each key, the index of the stream that leads to its proposer.
     routes: HashMap<String, usize>,
     buffer: Vec<u8>,
-    /// The last `Idempotency-Key`: the run, the ports of the connection, and a count.
+    /// The last `Idempotency-Key` sent. It combines the run, the connection's ports and a counter.
     name: u128,
 }
 
@@ -32,8 +32,8 @@ impl Http {
         })
     }
 
-    /// Sends the buffer, and returns what `read` makes of the ETag and the body.
-    /// The 404 of a GET has neither.
+    /// Sends the buffered request, and passes the response's ETag and body to `read`.
+    /// Both are empty if a GET returns 404.
     async fn exchange<T>(&mut self, key: &str, read: impl FnOnce(&[u8], &[u8]) -> T) -> Result<T> {
         let is_get = self.buffer.starts_with(b"GET");
         let stream = &mut self.streams[self.routes.get(key).copied().unwrap_or(0)];
@@ -133,6 +133,6 @@ impl Client for Http {
         write!(self.buffer, "PATCH /kv/{key}?add=1 HTTP/1.1\r\nHost: a3\r\n{headers}\r\n")?;
         let receipt: serde_json::Value =
             self.exchange(key, |_, b| serde_json::from_slice(b)).await??;
-        Ok(receipt["value"].as_u64().ok_or("the receipt has no sum")?)
+        Ok(receipt["value"].as_u64().ok_or("the receipt contains no counter value")?)
     }
 }

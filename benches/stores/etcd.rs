@@ -1,4 +1,4 @@
-//! etcd by gRPC. The messages have only the fields of `etcdserverpb` that are used here.
+//! A gRPC client for etcd. The messages declare only the `etcdserverpb` fields that it uses.
 
 use std::net::SocketAddr;
 
@@ -10,7 +10,7 @@ use crate::{Client, LOCK_TTL_SECONDS, Operation, Result, Version, connect};
 
 /// The length of the flag and the size that gRPC puts before a message.
 const PREFIX_BYTES: usize = 5;
-/// The flow control of HTTP/2 must not be what limits etcd.
+/// Large enough that HTTP/2 flow control never limits etcd's throughput.
 const WINDOW_BYTES: u32 = 1 << 28;
 /// `Compare.CompareTarget.MOD`.
 const TARGET_MOD: i32 = 2;
@@ -99,7 +99,7 @@ struct LeaseGrantResponse {
 #[derive(Clone)]
 pub(crate) struct Grpc {
     sender: SendRequest<Bytes>,
-    /// The lease of all locks of a client, as in a session of etcd's own library. 0 until the first.
+    /// The lease shared by this client's locks, as in an etcd session, or 0 before the first lock.
     lease: i64,
 }
 
@@ -139,7 +139,7 @@ impl Grpc {
         Ok(reply.freeze())
     }
 
-    /// A missing key has the revision 0, and an empty value.
+    /// Reads a key. A missing key is returned with revision 0 and an empty value.
     async fn range(&mut self, key: &str, is_safe: bool) -> Result<KeyValue> {
         let request =
             KeyRequest { key: key.into(), serializable: !is_safe, ..KeyRequest::default() };
@@ -174,7 +174,7 @@ impl Client for Grpc {
         let swap = TxnRequest { compare, success: RequestOp { put } };
         match TxnResponse::decode(self.call("http://etcd/etcdserverpb.KV/Txn", swap).await?)? {
             TxnResponse { succeeded: true, header } => Ok(header.revision.to_le_bytes().into()),
-            _ => Err(format!("{key} has another revision").into()),
+            _ => Err(format!("{key} is not at the expected revision").into()),
         }
     }
 
@@ -191,7 +191,7 @@ impl Client for Grpc {
         self.call("http://etcd/etcdserverpb.KV/DeleteRange", delete).await.map(drop)
     }
 
-    /// etcd cannot add, so this reads and swaps. The swap checks the read, so a cheap one will do.
+    /// etcd has no increment, so this reads and swaps. The swap detects a stale read.
     async fn add(&mut self, key: &str, _: Operation) -> Result<u64> {
         let KeyValue { mod_revision, value } = self.range(key, false).await?;
         let sum = if value.is_empty() { 1 } else { str::from_utf8(&value)?.parse::<u64>()? + 1 };

@@ -1,9 +1,9 @@
-//! One load generator for a3.store, etcd and Valkey, which asks each by its own protocol.
+//! A load generator that drives a3.store, etcd and Valkey over their native protocols.
 //! `benches/run vs-etcd` starts the stores and runs it.
 //!
 //! Each client has one request in progress. All clients share one thread, and the generator shares
-//! the processors with the stores, so each protocol uses the cheapest library that speaks it. The
-//! first request that fails, or reads a value of another length, ends the run.
+//! the CPUs with the stores, so each protocol uses the library with the least overhead. The run
+//! stops as soon as a request fails or returns a value of the wrong length.
 
 mod a3_store;
 mod etcd;
@@ -26,15 +26,15 @@ use tokio::time::Instant;
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 
-/// What a store compares in a swap, even for a key without a value.
+/// The token that a store checks in a compare-and-swap. Even a missing key has one.
 type Version = Vec<u8>;
 
-/// The number of keys for conditional writes. Each has one client, so that no store has to retry.
+/// The number of keys for conditional writes. Each belongs to one client, which avoids retries.
 const OWN_KEYS_MAX: u64 = 10_000;
-/// The keys of locks and busy counters. Each has more results than fit into its register.
+/// The number of locks or busy counters. Each produces more results than its register can hold.
 const BUSY_KEYS: u64 = 256;
 const LOCK_TTL_SECONDS: i64 = 30;
-/// Requests of this first time are not counted.
+/// Requests that finish during this initial period are not measured.
 const WARMUP: Duration = Duration::from_millis(500);
 
 #[derive(Parser)]
@@ -54,7 +54,7 @@ struct Options {
     seconds: f64,
     #[arg(long)]
     seed: u64,
-    /// Ask a3.store at the node that `A3-Route` names. The addresses must be those of n1, n2 and so on.
+    /// Route a3.store requests with `A3-Route`. The addresses must be in order: n1, n2 and so on.
     #[arg(long)]
     routed: bool,
     /// Cargo passes this to every benchmark.
@@ -74,19 +74,19 @@ enum Operation {
     /// Stores every key once.
     Load,
     Put,
-    /// The same at the level `linearizable`. The other stores have only one kind of PUT.
+    /// A PUT at consistency level `linearizable`. The other stores have only one kind of PUT.
     OrderedPut,
-    /// The same with an `Idempotency-Key`.
+    /// A PUT with an `Idempotency-Key`.
     NamedPut,
     /// A compare-and-swap with the version from the client's last write of the key.
     Swap,
-    /// A linearizable read. Valkey has only that from its primary.
+    /// A linearizable read. For Valkey, this is an ordinary read from the primary.
     SafeGet,
-    /// The cheapest read of the store.
+    /// The cheapest read that the store offers.
     CheapGet,
-    /// Adds 1 to a counter. Each sum is checked against the one before.
+    /// Increments a counter, and checks each result against the previous one.
     Add,
-    /// The same for a busy counter, with an `Idempotency-Key` as the client packages send it.
+    /// Increments a busy counter, sending an `Idempotency-Key` as the client packages do.
     BusyAdd,
     /// Acquires and releases a lock.
     Lock,
@@ -105,7 +105,7 @@ trait Client {
     /// Returns the length of the value.
     async fn get(&mut self, key: &str, is_safe: bool) -> Result<usize>;
 
-    /// Adds 1, and returns the sum when two disks have synced it.
+    /// Increments a counter, and returns its new value once two disks have synced it.
     async fn add(&mut self, key: &str, kind: Operation) -> Result<u64>;
     /// Creates a key that expires, and deletes it if it is still ours.
     async fn lock_cycle(&mut self, key: &str, holder: &[u8]) -> Result<()>;
@@ -138,8 +138,8 @@ async fn main() -> Result<()> {
     }
 }
 
-/// Runs all clients, and prints the result as JSON, after a line at their start.
-/// `connect` gets the index of an address.
+/// Runs all clients. Prints one line when they start, and the result as JSON when they finish.
+/// `connect` is called with the index of an address.
 async fn run<C: Client>(
     options: &Options,
     connect: impl AsyncFn(usize) -> Result<C>,
@@ -204,7 +204,7 @@ async fn own_keys(client: &mut impl Client, number: u64, options: &Options) -> R
 struct Run<'a> {
     options: &'a Options,
     measured_from: Instant,
-    /// All requests that have begun, with those of the warm-up.
+    /// The number of requests started so far, including those during the warm-up.
     requests: Cell<u64>,
     latencies_us: RefCell<Histogram<u64>>,
 }
@@ -231,7 +231,7 @@ impl Run<'_> {
             self.requests.set(number + 1);
             let key = format!("key-{key:010}");
             let own = own_keys.choose_mut(&mut rng).ok_or("a client has no keys")?;
-            // No store may skip a write because the value is the same.
+            // Vary the value, so that no store can skip the write as redundant.
             rng.fill(&mut value[..value_bytes.min(8)]);
             match operation {
                 Operation::Lock => {

@@ -1,4 +1,4 @@
-//! Valkey by RESP, with one connection to the primary for each client.
+//! A RESP client for Valkey. Each client has its own connection to the primary.
 
 use std::io::Write as _;
 use std::net::SocketAddr;

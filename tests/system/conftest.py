@@ -14,14 +14,14 @@ from release import COMMITS, Release
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     add = parser.getgroup("a3.store").addoption
-    add("--only", default="", metavar="'CHECK [CASE...]'", help="run only this check, or these cases of it")
-    add("--list", action="store_true", help="list the cases, and what each one shows")
+    add("--only", default="", metavar="'CHECK [CASE...]'", help="run only this check, or only the named cases in it")
+    add("--list", action="store_true", help="list the cases with their descriptions")
     add("--small", action="store_true", dest="ci", help="use fewer keys and rounds")
-    add("--seed", type=int, default=1, help="select the nodes and moments of faults, and generated requests (1)")
+    add("--seed", type=int, default=1, help="random seed for fault targets, fault timing and generated requests (1)")
     add("--keys", type=int, help="store this many keys in the large cases of `faults` (1,000,000; with --small 100,000)")
     add("--requests", type=int, help="send this many requests in `faults memory` (1,000,000; with --small 200,000)")
     add("--minutes", type=int, default=10, help="run `faults soak` for this long (10; at least 6)")
-    add("--picture", metavar="FOLDER", help="let `dashboards` and `learn` draw the pictures of the docs into this folder")
+    add("--picture", metavar="FOLDER", help="make `dashboards` and `learn` save the images for the docs in this directory")
     add("--write-types", action="store_true", help="let `lints` write clients/js/types from the JSDoc")
 
 
@@ -39,7 +39,7 @@ def release(request: pytest.FixtureRequest, tmp_path: pathlib.Path) -> Release:
 
 
 def name_of(item: pytest.Item) -> tuple[str, str]:
-    """The check and the case: `test_upgrade.py::test_too_late[0.2.0]` is `upgrade too-late:0.2.0`.
+    """Returns the check and case names: `test_upgrade.py::test_too_late[0.2.0]` is `upgrade too-late:0.2.0`.
 
     If a function is named after its file, the case is just its parameter: `faults kill`.
     """
@@ -78,7 +78,7 @@ def pytest_runtestloop(session: pytest.Session) -> bool | None:
         return True
 
     if not session.config.option.collectonly and not all(item.get_closest_marker("no_program") for item in session.items):
-        program()  # One build for all cases, and before any of them leaves the network.
+        program()  # Build once for all cases, before any of them gives up network access.
     return None
 
 

@@ -1,1 +1,1 @@
-"""Applications that use the client packages, and a bad link to put between them and the nodes."""
+"""Applications that use the client packages, and an unreliable proxy to put between them and the nodes."""

@@ -1,4 +1,4 @@
-"""A proxy in front of each node that loses, delays, resets and holds back requests."""
+"""A proxy in front of each node that drops, delays or holds back requests, and resets connections."""
 
 import contextlib
 import http.client
@@ -12,7 +12,7 @@ from typing import Literal, NamedTuple
 
 
 class Fate(NamedTuple):
-    """When the node gets a request, and what the client gets."""
+    """What the proxy does with a request: when it reaches the node, and what the client receives."""
 
     delivery: Literal["now", "delayed", "held", "never"] = "now"
     answer: Literal["response", "silence", "reset", "502"] = "response"
@@ -69,14 +69,14 @@ class Handler(http.server.BaseHTTPRequestHandler):
 
 
 class BadLink:
-    """Its threads end with the process of the case."""
+    """Runs an unreliable proxy for each port until the test process exits."""
 
     def __init__(self, ports: list[int]) -> None:
         self.fates: list[Fate] = []
-        """The fates of the next requests, at any node. Later ones pass."""
+        """What happens to the next requests, across all nodes. Once this list is empty, requests pass through unchanged."""
         self.held: list[Callable[[], bytes]] = []
         self.dead_before = 0.0
-        """Connections that were opened before this time swallow all requests."""
+        """Connections opened before this time silently drop all requests."""
         servers = [Server(self, port) for port in ports]
         self.addresses = [f"127.0.0.1:{server.server_port}" for server in servers]
         for server in servers:

@@ -1,4 +1,4 @@
-"""What a sequential program may observe of one key."""
+"""A model of the results that a sequential program may observe for a single key."""
 
 Call = tuple[str, int]
 
@@ -18,7 +18,7 @@ def apply(call: Call, value: int | None) -> tuple[int | None, object]:
 
 
 class Model:
-    """Each possible state is a value, and the calls that have raised and may still take effect."""
+    """Tracks a key's possible states. Each consists of a value and the failed calls that may still take effect."""
 
     def __init__(self) -> None:
         self.states: set[tuple[int | None, frozenset[Call]]] = {(None, frozenset())}

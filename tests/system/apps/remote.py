@@ -1,4 +1,4 @@
-"""One interface to all three clients, each in a process of its own."""
+"""A common interface to all three clients, each of which runs in its own process."""
 
 import contextlib
 import json

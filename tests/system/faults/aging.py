@@ -1,4 +1,4 @@
-"""Disks that go back in time: a node on an older state finds out, and gets the newer data before it answers."""
+"""Disk rollbacks: a node that starts with outdated data detects the loss, and catches up before it serves requests."""
 
 import argparse
 import json
@@ -16,7 +16,7 @@ LOST = "lost acknowledged data"
 
 
 def older(options: argparse.Namespace) -> None:
-    """A node starts on a copy of its directory from before many conditional writes: no old value, no old ETag, no operator."""
+    """A node restarts on an outdated copy of its directory. It recovers unaided, and never serves stale values or accepts old ETags."""
     writes = 200 if options.ci else 1000
     with Cluster(rf=3) as cluster:
         victim, other = cluster.nodes[2], Client(cluster.nodes[0].http)
@@ -32,17 +32,17 @@ def older(options: argparse.Namespace) -> None:
         victim.kill()
         put_back(victim, copy)
         victim.start()
-        reads, refused = old_answers(victim, keys)
-        wait_until(f"the log says that it {LOST}", lambda: told(victim), 20)
-        check(reads and refused, f"{reads} reads at n3 were right, and {refused} old ETags were refused, from its start on")
+        reads, refused = verify_no_stale_data(victim, keys)
+        wait_until(f"n3 logs that it {LOST}", lambda: told(victim), 20)
+        check(reads and refused, f"since its restart, n3 has answered {reads} reads correctly and rejected {refused} stale ETags")
         victim.wait_ready(30)
         cluster.settle(30)
-        say("  ok  it serves again, by itself")
-        old_answers(victim, keys)
+        say("  ok  n3 is ready again without operator action")
+        verify_no_stale_data(victim, keys)
 
 
 def late(_options: argparse.Namespace) -> None:
-    """The members do not reply when a node starts on an older copy: their first message shows the loss, and it starts again."""
+    """A node starts on an outdated copy while its peers are paused. Their first message reveals the loss, and it restarts itself."""
     with Cluster(rf=3) as cluster:
         *others, victim = cluster.nodes
         keys = {"late": [put(Client(others[0].http), "late", 0)]}
@@ -61,21 +61,21 @@ def late(_options: argparse.Namespace) -> None:
                 other.send(signal.SIGSTOP)
             try:
                 victim.start(NOTIFY_SOCKET=manager.getsockname()).wait_ready(30)
-                check(not told(victim), "it serves, as nobody replied")
+                check(not told(victim), "n3 starts without detecting the loss while its peers are paused")
             finally:
                 for other in others:
                     other.send(signal.SIGCONT)
-            wait_until("n3 is a new instance", lambda: told(victim, "is starting as a new instance"), 30)
+            wait_until("n3 restarts as a new instance", lambda: told(victim, "is starting as a new instance"), 30)
             victim.wait_ready(30)
             cluster.settle(30)
-            old_answers(victim, keys)
-            check(victim.process.poll() is None, "the same process got the lost data")
-            states = received(manager)
-            check(not any("STOPPING" in state for state in states), f"systemd does not wait for its end: {states}")
+            verify_no_stale_data(victim, keys)
+            check(victim.process.poll() is None, "n3 recovered the lost data without exiting")
+            states = notifications(manager)
+            check(not any("STOPPING" in state for state in states), f"systemd is never told that n3 is stopping: {states}")
 
 
-def received(manager: socket.socket) -> list[str]:
-    """All that a service manager was sent."""
+def notifications(manager: socket.socket) -> list[str]:
+    """Returns all notifications that were sent to the service manager."""
     states: list[str] = []
     while True:
         try:
@@ -85,7 +85,7 @@ def received(manager: socket.socket) -> list[str]:
 
 
 def put(client: Client, key: str, number: int, version: str | None = None) -> str:
-    """A conditional write, which must succeed; its version."""
+    """Sends a conditional write, which must succeed, and returns the new version."""
     headers = {"If-Match": f'"{version}"'} if version else {"If-None-Match": "*"}
     answer = client.ask("PUT", path_of(key), f"{key} {number}".encode(), headers)
     if not answer.ok:
@@ -93,24 +93,24 @@ def put(client: Client, key: str, number: int, version: str | None = None) -> st
     return answer.version
 
 
-def old_answers(node: Node, keys: dict[str, list[str]]) -> tuple[int, int]:
-    """Asks a node that comes back for each key at each level, and tries old ETags, which it rejects with 503 or 412."""
+def verify_no_stale_data(node: Node, keys: dict[str, list[str]]) -> tuple[int, int]:
+    """Checks that a recovering node returns current values at every consistency level, and rejects stale ETags with 503 or 412."""
     client, reads, refused, deadline = Client(node.http), 0, 0, time.monotonic() + 30
     for key, versions in keys.items():
         for level in ("one", "quorum", "linearizable"):
             answer = client.ask("GET", path_of(key, consistency=level))
             while not answer.ok and time.monotonic() < deadline:
                 if answer.status == 404:
-                    check(False, f"{key} is there at {level}: {answer}")
+                    check(False, f"a read of {key} at consistency {level} must find the key: {answer}")
                 time.sleep(0.01)
                 answer = client.ask("GET", path_of(key, consistency=level))
             if not (answer.ok and answer.version == versions[-1]):
-                check(False, f"{key} at {level} is {versions[-1]}: {answer} {answer.version}")
+                check(False, f"a read of {key} at consistency {level} must return version {versions[-1]}: {answer} {answer.version}")
             reads += 1
         for version in versions[:2]:
             answer = client.ask("PUT", path_of(key), b"by an old ETag", {"If-Match": f'"{version}"'})
             if answer.ok or answer.outcome == "unknown":
-                check(False, f"the ETag {version} of {key} is refused: {answer}")
+                check(False, f"the stale ETag {version} of {key} must be rejected: {answer}")
             refused += 1
     return reads, refused
 
@@ -137,7 +137,7 @@ def instance_of(node: Node) -> str:
 
 
 def rounds(_options: argparse.Namespace) -> None:
-    """Older copies of two and of all directories, of clusters of one and of two, and a log that is cut at a flipped bit."""
+    """Rolls back two or all of three nodes, one of two, and a single node. Also truncates a write-ahead log by flipping a bit."""
     with Cluster(rf=3) as cluster:
         load = Load(cluster.nodes, keys=50)
         copies = {}
@@ -147,19 +147,19 @@ def rounds(_options: argparse.Namespace) -> None:
             cluster.wait_ready()
         with load:
             time.sleep(3)
-        two = cluster.nodes[1:]
-        for node in two:
+        rolled_back = cluster.nodes[1:]
+        for node in rolled_back:
             node.kill()
             put_back(node, copies[node])
-        for node in two:
+        for node in rolled_back:
             node.start()
-        for node in two:
-            wait_until(f"{node.name} says that it {LOST}", lambda node=node: LOST in verbose(node), 20)
-        check(not any(node.ready() for node in two), "two of three went back: both wait, as the third cannot vote alone")
+        for node in rolled_back:
+            wait_until(f"{node.name} reports that it {LOST}", lambda node=node: LOST in readiness_report(node), 20)
+        check(not any(node.ready() for node in rolled_back), "both rolled-back nodes wait, because the third is not a majority")
         start_all(cluster, {})
-        say("  ok  after a stop of all nodes they start: the loss is accepted")
+        say("  ok  after a full cluster restart, the nodes accept the loss and start")
         start_all(cluster, copies)
-        say("  ok  all directories of one time are the cluster at that time")
+        say("  ok  the cluster starts normally when all directories are rolled back to the same point")
         cut_log(cluster, Load(cluster.nodes, keys=50, prefix="cut"))
     with Cluster(count=2, rf=2) as cluster:
         load, victim = Load(cluster.nodes, keys=50), cluster.nodes[1]
@@ -172,12 +172,12 @@ def rounds(_options: argparse.Namespace) -> None:
         victim.kill()
         put_back(victim, copy)
         victim.start()
-        wait_until("n2 notices", lambda: told(victim), 20)
+        wait_until("n2 detects the rollback", lambda: told(victim), 20)
         cluster.wait_ready(30)
         load.verify(cluster.nodes)
         load.verify([victim], consistency="one")
-        same = instance_of(victim) == instance
-        check(same, "of two members one went back, and has everything again as the same instance")
+        is_same_instance = instance_of(victim) == instance
+        check(is_same_instance, "in a two-node cluster, the rolled-back node recovers all data and keeps its instance ID")
     with Cluster(count=1, rf=1) as cluster:
         node = cluster.nodes[0]
         copy = copied(node)
@@ -186,15 +186,15 @@ def rounds(_options: argparse.Namespace) -> None:
         node.kill()
         put_back(node, copy)
         node.start().wait_ready()
-        check(not told(node), "a cluster of one serves an older copy: nobody remembers more")
+        check(not told(node), "a single node starts on an outdated copy, because it has no peer to reveal the rollback")
 
 
-def verbose(node: Node) -> str:
+def readiness_report(node: Node) -> str:
     return node.ask("GET", "/readyz?verbose").body.decode(errors="replace")
 
 
 def start_all(cluster: Cluster, copies: dict[Node, str]) -> None:
-    """Starts all nodes together, after a kill of all of them, on these copies. None of them may notice a loss."""
+    """Kills all nodes, restores the given copies, and starts the nodes together. None of them may report a loss."""
     for node in cluster.nodes:
         node.kill()
     logs = {}
@@ -207,12 +207,12 @@ def start_all(cluster: Cluster, copies: dict[Node, str]) -> None:
         with open(node.log, errors="replace") as log:
             log.seek(size)
             if LOST in log.read():
-                raise Failed(f"{node.name} says that it {LOST}")
+                raise Failed(f"{node.name} reports that it {LOST}")
 
 
 def cut_log(cluster: Cluster, load: Load) -> None:
-    """Flips a bit at the start of a killed node's log: SQLite then takes the log for one that ended there. The database has all but the
-    last second of it, so the loss is found only where it is longer."""
+    """Flips a bit near the start of a killed node's write-ahead log, so that SQLite ignores the rest. All but the last second of
+    the log is already in the database, so the node detects a loss only if more than that is missing."""
     victim = cluster.nodes[1]
     with load:
         time.sleep(4)
@@ -225,4 +225,4 @@ def cut_log(cluster: Cluster, load: Load) -> None:
     victim.start()
     cluster.wait_ready(40)
     load.verify(cluster.nodes)
-    say("  ok  a flipped bit cut the log short, and every acknowledged value is read")
+    say("  ok  every acknowledged value is readable after a flipped bit truncated the write-ahead log")

@@ -1,4 +1,4 @@
-"""Timestamps that are ahead of the time: one wrong clock does not cause them, and they stop nothing."""
+"""Timestamps in the future: a single wrong clock cannot cause them, and the cluster keeps working if they do occur."""
 
 import argparse
 import time
@@ -12,7 +12,7 @@ AHEAD = 300 * 86400
 
 
 def seconds_ahead(answer: Answer) -> int:
-    """Returns how far the version of a write is ahead of the time."""
+    """Returns how many seconds a write's timestamp is ahead of real time."""
     return round(int(answer.version[:12], 16) / 1000 - time.time())
 
 
@@ -21,7 +21,7 @@ def is_purged(nodes: list[Node]) -> bool:
 
 
 def first(_options: argparse.Namespace) -> None:
-    """After a full stop n3 starts first, 300 days ahead, and refuses writes: no timestamp is ahead afterwards."""
+    """After a full shutdown, n3 starts first with its clock 300 days ahead. It rejects writes, so later timestamps are correct."""
     with Cluster(3, rf=3) as cluster:
         for node in cluster.nodes:
             node.stop()
@@ -41,22 +41,22 @@ def first(_options: argparse.Namespace) -> None:
         cluster.wait_ready()
         cluster.settle()
         leads = [seconds_ahead(node.put("k", b"x")) for node in cluster.nodes]
-        check(max(leads) < 10, f"with right clocks, the timestamps are ahead by {leads} s")
+        check(max(leads) < 10, f"once the clocks are correct, timestamps are close to real time: {leads} s ahead")
 
 
 def ahead(_options: argparse.Namespace) -> None:
-    """All clocks were 300 days ahead: tombstones are purged all the same, and dates work as conditions."""
+    """After all clocks have been 300 days ahead, tombstones are still purged and If-Unmodified-Since still works."""
     with Cluster(3, rf=3, GC_GRACE="2s") as cluster:
         nodes, clocks = cluster.nodes, start(cluster, [AHEAD] * 3)
         wait_until("n1 deletes a key", lambda: nodes[0].delete("before").ok, 10)
         for clock in clocks:
             clock.set(0)
         takes_writes(nodes, "the clocks are corrected")
-        check(seconds_ahead(nodes[0].put("k", b"first")) > AHEAD - 100, "the timestamps stay ahead")
+        check(seconds_ahead(nodes[0].put("k", b"first")) > AHEAD - 100, "new timestamps are still in the future")
         date = nodes[1].get("k").headers["last-modified"]
         check(nodes[0].delete("after").ok, "another key is deleted")
         wait_until("all tombstones are purged", lambda: is_purged(nodes), 30, every=0.2)
         since = {"If-Unmodified-Since": date}
         statuses = [nodes[2].put("k", value, since).status for value in (b"second", b"third")]
-        check(statuses == [200, 412], f"the date of the first value passes until the value changes: {statuses}")
+        check(statuses == [200, 412], f"If-Unmodified-Since succeeds only until the value changes: {statuses}")
         check(nodes[1].put("after", b"again", ABSENT).status == 201, "a purged key can be created again")

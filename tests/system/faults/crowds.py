@@ -1,6 +1,6 @@
-"""Crowds of requests within the limits do not take a node beyond `MEMORY_BYTES_MAX`.
+"""A node stays within `MEMORY_BYTES_MAX` under a flood of valid requests.
 
-The measure is the peak of anonymous resident memory, which includes what the allocators retain.
+These cases measure peak anonymous resident memory, which includes memory that the allocators retain.
 """
 
 import argparse
@@ -27,7 +27,7 @@ SECONDS = 6
 
 @dataclass
 class Crowd:
-    """Clients that each repeat one request. `{n}` in its head stands for one of the numbered keys."""
+    """A group of clients that all repeat the same request. `{n}` in `head` is replaced with a key number."""
 
     count: int
     head: str
@@ -35,7 +35,7 @@ class Crowd:
     header: str = "Accept: */*"
 
 
-def gets(keys: list[str]) -> bytes:
+def batch_of_gets(keys: list[str]) -> bytes:
     return json.dumps({"ops": [{"op": "get", "key": key} for key in keys]}).encode()
 
 
@@ -46,8 +46,8 @@ def crowds() -> dict[str, list[Crowd]]:
         "exports": [Crowd(21, f"GET /export?prefix={prefix}") for prefix in prefixes],
         "listings": [Crowd(40, f"GET /kv?values=true&prefix={prefix}") for prefix in prefixes],
         "batches": [
-            Crowd(20, "POST /batch", gets(["state"])),
-            *(Crowd(30, "POST /batch", gets([f"{prefix}{n}" for n in range(KEYS)])) for prefix in prefixes[1:]),
+            Crowd(20, "POST /batch", batch_of_gets(["state"])),
+            *(Crowd(30, "POST /batch", batch_of_gets([f"{prefix}{n}" for n in range(KEYS)])) for prefix in prefixes[1:]),
             Crowd(20, "POST /batch", puts),
         ],
         "ranges": [Crowd(30, "GET /kv/state", header=f"Range: bytes=1-{end}") for end in (9, 14 * MIB, 29 * MIB)],
@@ -64,7 +64,7 @@ def crowds() -> dict[str, list[Crowd]]:
 
 
 async def client(node: Node, crowd: Crowd, number: int, statuses: Counter[str]) -> None:
-    """Reads the start of a response, and then nothing more, or slowly, or at full speed. Crowds have their own address."""
+    """Repeats a request from a separate source address. After reading the status, it stalls, reads slowly, or reads at full speed."""
     loop, pause = asyncio.get_running_loop(), (3600, 0.1, 0)[number % 3]
     head = f"{crowd.head.format(n=number % KEYS)} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n{crowd.header}\r\n"
     while True:
@@ -81,38 +81,38 @@ async def client(node: Node, crowd: Crowd, number: int, statuses: Counter[str]) 
         await asyncio.sleep(0.5)
 
 
-async def press(node: Node, groups: list[Crowd], seconds: float) -> Counter[str]:
-    """Returns the statuses that the crowds got, after another client was served beside them."""
+async def flood(node: Node, groups: list[Crowd], seconds: float) -> Counter[str]:
+    """Floods a node, checks that it still serves another client, and returns the status counts of the flood."""
     statuses: Counter[str] = Counter()
     members = sorted(((place, crowd) for crowd in groups for place in range(crowd.count)), key=lambda member: member[0])
     clients = [asyncio.create_task(client(node, crowd, place, statuses)) for place, crowd in members]
     for ended in (await asyncio.wait(clients, timeout=seconds))[0]:
         ended.result()
-    await asyncio.to_thread(wait_until, "small requests of another client", lambda: node.put("k", b"v").ok and node.get("k").ok, 20)
+    await asyncio.to_thread(wait_until, "another client's small requests succeed", lambda: node.put("k", b"v").ok and node.get("k").ok, 20)
     return statuses
 
 
 def peaks_under(cluster: Cluster, name: str, groups: list[Crowd], seconds: float) -> list[int]:
     peaks = [0] * len(cluster.nodes)
     with ThreadPoolExecutor() as threads:
-        pressing = threads.submit(asyncio.run, press(cluster.nodes[0], groups, seconds))
+        flooding = threads.submit(asyncio.run, flood(cluster.nodes[0], groups, seconds))
 
         def measure() -> bool:
             peaks[:] = (max(peak, heap_mib(node)) for peak, node in zip(peaks, cluster.nodes, strict=True))
-            return pressing.done()
+            return flooding.done()
 
-        wait_until("the end of the crowd", measure, seconds + 120, every=0.005)
-    note(f"{name}: {peaks} MiB, statuses {dict(pressing.result())}")
+        wait_until("the flood of requests finishes", measure, seconds + 120, every=0.005)
+    note(f"{name}: {peaks} MiB, statuses {dict(flooding.result())}")
     return peaks
 
 
-def within(mib: int) -> None:
+def check_memory_limit(mib: int) -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     with Cluster(rf=3, MEMORY_BYTES_MAX=f"{mib}MiB", REQUEST_TIMEOUT="5s") as cluster:
         node, kinds = cluster.nodes[0], crowds()
         stored = [node.put(f"{name}/{n}", value) for name, value in (("large", LARGE), ("small", SMALL)) for n in range(KEYS)]
         stored.append(node.ask("POST", "/tfstate/state", STATE, timeout=60))
-        check(all(answer.ok for answer in stored), f"the values are stored, the last one with {stored[-1].status}")
+        check(all(answer.ok for answer in stored), f"all values are stored (status of the last write: {stored[-1].status})")
         kinds["all but watches at once"] = [crowd for name, groups in kinds.items() if name != "watches" for crowd in groups]
         peak = max(max(peaks_under(cluster, name, groups, SECONDS)) for name, groups in kinds.items())
 
@@ -120,23 +120,23 @@ def within(mib: int) -> None:
             answer = node.ask("GET", "/export?prefix=state", timeout=60)
             return bool(answer.ok and json.loads(answer.body.splitlines()[0]).get("value") == STATE.decode())
 
-        wait_until("an export of the state", is_exported, 90)
-        wait_until("a write of the state", lambda: node.ask("POST", "/tfstate/state", STATE, timeout=60).ok, 90)
-        check(peak < mib, f"no node took more than {peak} of {mib} MiB")
+        wait_until("the Terraform state can be exported", is_exported, 90)
+        wait_until("the Terraform state can be written", lambda: node.ask("POST", "/tfstate/state", STATE, timeout=60).ok, 90)
+        check(peak < mib, f"peak memory use per node is {peak} MiB, with a limit of {mib} MiB")
 
 
 def crowds_256(_options: argparse.Namespace) -> None:
-    """With 256 MiB and a value of 30 MiB, no crowd takes a node beyond its memory, and other clients are served."""
-    within(256)
+    """With a 256 MiB memory limit and a 30 MiB value, flooded nodes stay within the limit and keep serving other clients."""
+    check_memory_limit(256)
 
 
 def crowds_1024(_options: argparse.Namespace) -> None:
-    """The same crowds, with 1 GiB."""
-    within(1024)
+    """With a 1 GiB memory limit, flooded nodes stay within the limit and keep serving other clients."""
+    check_memory_limit(1024)
 
 
 def scarce(_options: argparse.Namespace) -> None:
-    """A node whose memory is too small for its largest value reports that, and starts."""
+    """A node starts with a warning if its memory limit is too low for the maximum value size."""
     for size, warns in (("32MiB", False), ("64MiB", True)):
         with Cluster(1, rf=1, MEMORY_BYTES_MAX="256MiB", VALUE_BYTES_MAX=size) as cluster:
-            check(("but the largest value" in cluster.nodes[0].tail(100)) == warns, f"values of {size}: a warning is {warns}")
+            check(("but the largest value" in cluster.nodes[0].tail(100)) == warns, f"value limit {size}, warning expected: {warns}")

@@ -31,7 +31,7 @@ def delete_many(node: Node, count: int) -> None:
 
 
 def lost_files(_options: argparse.Namespace) -> None:
-    """A node whose directory is deleted, or whose database or log is replaced, stops acknowledging."""
+    """A node whose directory is deleted, or whose database or log is replaced, stops acknowledging writes."""
     for name in ("", "a3.db", "a3.db-wal"):
         with Cluster(rf=3) as cluster:
             first, _, victim = cluster.nodes
@@ -58,11 +58,11 @@ def lost_log(_options: argparse.Namespace) -> None:
         wait_until("the node stops", write_until_exit, 60)
         cluster.start()
 
-        check(all(node.get(key).body == b"v" for key in keys), f"all {len(keys)} keys are there")
+        check(all(node.get(key).body == b"v" for key in keys), f"all {len(keys)} acknowledged keys survive the restart")
 
 
 def slow_transfers(_options: argparse.Namespace) -> None:
-    """Slow downloads and uploads of huge values fail no ordinary request, even of the same address."""
+    """Slow downloads and uploads of huge values do not make ordinary requests fail, even from the same address."""
     for memory, size in ((1024, 60 * MIB), (256, 30 * MIB)):
         with Cluster(MEMORY_BYTES_MAX=f"{memory}MiB", VALUE_BYTES_MAX=str(size)) as cluster, heap_below(cluster.nodes, memory):
             node = cluster.nodes[0]
@@ -75,25 +75,25 @@ def slow_transfers(_options: argparse.Namespace) -> None:
                         upload.sendall(b"PUT /kv/up HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n" % size + bytes(size - 1))
                 requests = [("PUT", "/kv/usual", bytes(MIB)), ("GET", "/kv/usual"), ("GET", "/kv?prefix=small/&values=true&limit=200")]
                 answers = [node.ask(*request) for request in requests * 10]
-                check(all(answer.ok for answer in answers), f"{memory} MiB: all are served {[one for one in answers if not one.ok][:1]}")
+                check(all(answer.ok for answer in answers), f"{memory} MiB: all succeed {[one for one in answers if not one.ok][:1]}")
 
 
 def full_prefix(_options: argparse.Namespace) -> None:
-    """At PREFIX_DISK_MAX on unequal disks, retries and reads succeed, and the copies converge or the status says why not."""
+    """When unequal disks reach PREFIX_DISK_MAX, retries and reads succeed, and the replicas converge or `a3 status` explains why not."""
     with on_disks(48, 48, 32) as cluster:
         node = cluster.start().nodes[0]
-        named = [(f"cache/named-{n}", bytes(2000), {"Idempotency-Key": "once"}) for n in range(20)]
-        assert all(node.put(*write).ok for write in named)
+        idempotent_writes = [(f"cache/named-{n}", bytes(2000), {"Idempotency-Key": "once"}) for n in range(20)]
+        assert all(node.put(*write).ok for write in idempotent_writes)
         stored = [key for n in range(600) if node.put(key := f"cache/{n}", os.urandom(100_000)).ok]
         assert any(not node.put(f"cache/rest-{n}", bytes(2000)).ok for n in range(5000))
-        check({node.put(*write).status for write in named} == {201}, "each retry gets its first result")
+        check({node.put(*write).status for write in idempotent_writes} == {201}, "each retry returns the original result")
         statuses = [other.get(key).status for key in stored for other in cluster.nodes]
         check(set(statuses) == {200}, f"{statuses.count(200)} of {len(statuses)} reads succeed")
-        wait_until("convergence, or an explanation", lambda: in_step(node) or SETTING in status_of(node), 60, every=0.5)
+        wait_until("the replicas converge or a3 status says why not", lambda: in_step(node) or SETTING in status_of(node), 60, every=0.5)
 
 
 def hinted_queue(options: argparse.Namespace) -> None:
-    """Hints do not make it expensive to find the head of a queue behind its deleted keys."""
+    """Listing the head of a queue past many deleted keys stays cheap while hints are pending."""
     with contextlib.closing(Cluster(rf=3, ANTI_ENTROPY_INTERVAL="1h")) as cluster:
         links, node = relays(cluster), cluster.start().nodes[0]
         delete_many(node, options.keys // 10)
@@ -107,12 +107,12 @@ def hinted_queue(options: argparse.Namespace) -> None:
         healthy = cost()
         cluster.nodes[2].send(signal.SIGSTOP)
         for other in cluster.nodes[:2]:
-            wait_until("it has hints", lambda other=other: other.put(f"queue/tail-{other.name}", b"v").ok and other.hints(), 30)
-        check((hinted := cost()) < 2 * healthy, f"the listing takes {hinted} bytes on the mesh, and {healthy} without hints")
+            wait_until("a hint is stored", lambda other=other: other.put(f"queue/tail-{other.name}", b"v").ok and other.hints(), 30)
+        check((hinted := cost()) < 2 * healthy, f"the listing causes {hinted} bytes of mesh traffic with hints, and {healthy} without")
 
 
 def far_batch(_options: argparse.Namespace) -> None:
-    """With 25 ms between the nodes, batches of 100 additions to one key are applied in order, from all nodes at once."""
+    """With 25 ms of latency between nodes, concurrent batches of 100 increments of one key are each applied in order."""
     with contextlib.closing(Cluster(rf=3)) as cluster, ThreadPoolExecutor() as pool:
         for link in relays(cluster):
             link.round_trip = 0.05
@@ -121,13 +121,13 @@ def far_batch(_options: argparse.Namespace) -> None:
         additions: list[dict[str, object]] = [{"op": "add", "key": "n", "add": 1}] * 100
         receipts = pool.map(lambda node: batch(node, additions, timeout="8s"), cluster.nodes)
         sums = [[int(str(receipt["value"])) for receipt in of_node] for of_node in receipts]
-        check(all(one == sorted(one) for one in sums) and cluster.nodes[0].ask("GET", path_of("n")).body == b"300", "all 300 count")
+        check(all(one == sorted(one) for one in sums) and cluster.nodes[0].ask("GET", path_of("n")).body == b"300", "the total is 300")
         first, second, _ = cluster.nodes[0].ask("GET", "/cluster/placement?key=n").json()["home_replicas"]
         proposer, other = (cluster.nodes[int(name[1:]) - 1] for name in (first, second))
         running = pool.submit(batch, other, [{**one, "idempotency_key": str(n)} for n, one in enumerate(additions)], timeout="30s")
-        wait_until("a sequence has begun", lambda: int(proposer.get("n", consistency="one").body) > 301, 30, every=0.005)
+        wait_until("the batch is under way", lambda: int(proposer.get("n", consistency="one").body) > 301, 30, every=0.005)
         proposer.kill()
-        check([int(str(one["value"])) for one in running.result()] == list(range(301, 401)), "a batch survives its proposer")
+        check([int(str(one["value"])) for one in running.result()] == list(range(301, 401)), "the batch survives a proposer crash")
 
 
 def many_batches(_options: argparse.Namespace) -> None:
@@ -145,14 +145,14 @@ def many_batches(_options: argparse.Namespace) -> None:
 
     for counter in range(30):
         by_client = [of_batch[counter::30] for of_batch in totals]
-        assert all(one == sorted(one) for one in by_client), "a batch keeps its order"
+        assert all(one == sorted(one) for one in by_client), "each batch is applied in order"
 
         merged = sorted(total for one in by_client for total in one)
-        assert merged == list(range(1, len(merged) + 1)), "each increment counts once"
+        assert merged == list(range(1, len(merged) + 1)), "each increment is applied exactly once"
 
 
 def overdue(options: argparse.Namespace) -> None:
-    """After a month without power, old tombstones are purged as soon as the two waits for clock skew allow."""
+    """After a month of downtime, old tombstones are purged as soon as the two waiting periods for clock skew have passed."""
     with Cluster(CLOCK_SKEW_MAX="5s") as cluster:
         first, later = cluster.nodes[0], Skewed(cluster, 30 * 86400)
         delete_many(first, options.keys // 10)
@@ -161,4 +161,4 @@ def overdue(options: argparse.Namespace) -> None:
         for node in cluster.nodes:
             node.start(**later.env)
         cluster.wait_ready()
-        wait_until("all are purged", lambda: first.ask("GET", "/tombstones").json()["tombstones"] == 0, 900, every=5)
+        wait_until("all tombstones are purged", lambda: first.ask("GET", "/tombstones").json()["tombstones"] == 0, 900, every=5)

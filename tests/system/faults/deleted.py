@@ -1,4 +1,4 @@
-"""Deleted keys stay deleted and versions only rise, where a purge meets an import, an older disk or a lost majority."""
+"""Deleted keys stay deleted and versions keep increasing when a purge is followed by an import, a disk rollback or a recovery."""
 
 import argparse
 import json
@@ -38,12 +38,12 @@ def delete_and_purge(node: Node, prefix: str) -> None:
     wait_until("the tombstones are purged", lambda: node.ask("GET", "/tombstones").json()["tombstones"] == 0, 60, every=0.2)
 
 
-def order(version: str) -> list[int]:
+def version_parts(version: str) -> list[int]:
     return [int(part, 16) for part in version.split("-")]
 
 
-def are_above(later: list[str], earlier: list[str]) -> bool:
-    return all(order(one) > order(other) for one, other in zip(later, earlier, strict=True))
+def are_newer(later: list[str], earlier: list[str]) -> bool:
+    return all(version_parts(one) > version_parts(other) for one, other in zip(later, earlier, strict=True))
 
 
 def start_join(cluster: Cluster) -> Node:
@@ -57,7 +57,7 @@ def start_join(cluster: Cluster) -> Node:
 
 
 def old_exports(_options: argparse.Namespace) -> None:
-    """Exports from before a purge bring back no key and no old version."""
+    """Importing an export from before a purge restores neither deleted keys nor old versions."""
     with Cluster(rf=3, **SETTINGS) as cluster:
         node = cluster.nodes[0]
         send_all(node, "PUT", "gone-", ttl="6s")
@@ -69,13 +69,13 @@ def old_exports(_options: argparse.Namespace) -> None:
         wait_until("the values of the first export have expired", lambda: time.monotonic() > expired_at, 10)
         for export in exports:
             counts = node.ask("POST", "/import", export, {"Content-Type": "application/x-ndjson"}).json()
-            check(counts["older"] == counts["lines"] > 0, f"{counts['older']} of {counts['lines']} lines are older")
-        check(set(statuses(node, "gone-", "quorum")) == {404}, "no key is back")
-        check(are_above(send_all(node, "PUT", "gone-", CREATE), last), "new locks have greater versions")
+            check(counts["older"] == counts["lines"] > 0, f"the import skips {counts['older']} of {counts['lines']} lines as outdated")
+        check(set(statuses(node, "gone-", "quorum")) == {404}, "no deleted key has reappeared")
+        check(are_newer(send_all(node, "PUT", "gone-", CREATE), last), "recreated keys get higher versions")
 
 
 def older_purged(_options: argparse.Namespace) -> None:
-    """A node starts on a copy from before a purge, after a rolling restart and after a full stop: no deleted key is back."""
+    """No deleted key reappears when a disk is rolled back to before a purge, even after a rolling restart or a full shutdown."""
     with Cluster(rf=3, **SETTINGS) as cluster:
         first, older, third = cluster.nodes
         for prefix in ("rolling-", "stopped-"):
@@ -92,28 +92,28 @@ def older_purged(_options: argparse.Namespace) -> None:
                 cluster.restart(first, settle=False)
                 cluster.restart(third, settle=False)
                 older.start().wait_ready(60)
-                wait_until("after a rolling restart, the members still show the loss", lambda: told(older), 20)
+                wait_until("n2 detects the rollback even though its peers have restarted", lambda: told(older), 20)
             else:
                 first.stop()
                 third.stop()
                 older.start().wait_ready(30)
                 first.start().wait_ready(30)
                 third.start().wait_ready(30)
-            back = statuses(older, prefix, "one").count(200)
-            check(back == 0, f"{prefix}: {back} of {KEYS} deleted keys are back")
+            reappeared = statuses(older, prefix, "one").count(200)
+            check(reappeared == 0, f"{prefix}: {reappeared} of {KEYS} deleted keys have reappeared")
             cluster.settle(30)
-            wait_until("every copy has the kept keys", lambda kept=f"kept-{prefix}": set(statuses(older, kept, "all")) == {200}, 30)
-            wait_until("no copy has the deleted keys", lambda gone=prefix: set(statuses(older, gone, "all")) == {404}, 30)
+            wait_until("the live keys are readable", lambda kept=f"kept-{prefix}": set(statuses(older, kept, "all")) == {200}, 30)
+            wait_until("the deleted keys stay deleted", lambda gone=prefix: set(statuses(older, gone, "all")) == {404}, 30)
 
 
 def older_join(_options: argparse.Namespace) -> None:
-    """A disk goes back while two members become three: the join completes."""
+    """A disk is rolled back while a third node joins, and the join still completes."""
     with Cluster(count=2, rf=2, **SETTINGS) as cluster:
         first, older = cluster.nodes
         copy = copied(older)
         older.start()
         cluster.wait_ready()
-        # Marks are a second apart, and travel with later messages.
+        # Disk marks are recorded once per second, and reach the peers with later messages.
         until = time.monotonic() + 3
         while time.monotonic() < until:
             send_all(first, "PUT", "kept-", consistency="all")
@@ -126,11 +126,11 @@ def older_join(_options: argparse.Namespace) -> None:
         older.wait_ready(30)
         wait_until("the join completes", lambda: first.ask("GET", "/cluster/change").status == 404, 60)
         cluster.settle(30)
-        check(set(statuses(older, "kept-", "all")) == {200}, "three members have every key")
+        check(set(statuses(older, "kept-", "all")) == {200}, "every key is readable at consistency `all` after the join")
 
 
 def only_copy(_options: argparse.Namespace) -> None:
-    """A node loses the only copy of its slots: no lock gets an ETag again."""
+    """Lock ETags are never reused, even after a node loses the only replica of its slots."""
     with Cluster(rf=1, **SETTINGS) as cluster:
         first, lost, _ = cluster.nodes
         before = send_all(first, "PUT", "lock-", CREATE)
@@ -142,7 +142,7 @@ def only_copy(_options: argparse.Namespace) -> None:
 
 
 def take_lost_locks(node: Node, before: list[str]) -> None:
-    """Takes the locks that are free again. Their earlier holders must not pass for the new ones."""
+    """Acquires the locks that were lost, and checks that their previous holders cannot release them."""
     client, taken = Client(node.http), 0
     for number, earlier in enumerate(before):
         path = path_of(f"lock-{number}")
@@ -150,14 +150,14 @@ def take_lost_locks(node: Node, before: list[str]) -> None:
         if answer.status == 412:
             continue
         stale = client.ask("DELETE", path, headers={"If-Match": f'"{earlier}"'})
-        if not (answer.ok and are_above([answer.version], [earlier]) and stale.status == 412):
-            raise Failed(f"{path} had {earlier}, then {answer.version}; its first holder got {stale}")
+        if not (answer.ok and are_newer([answer.version], [earlier]) and stale.status == 412):
+            raise Failed(f"{path} went from version {earlier} to {answer.version}; a delete by its previous holder returned {stale}")
         taken += 1
-    check(taken > 0, f"{taken} lost locks have greater versions, and a stale If-Match fails")
+    check(taken > 0, f"{taken} lost locks are reacquired with higher versions, and a stale If-Match fails")
 
 
 def recover_purged(_options: argparse.Namespace) -> None:
-    """Recoveries after a purge and during a join, and with lost slots: every copy is complete, and no ETag returns."""
+    """`a3 recover` keeps all keys when run during a join after a purge, and never reuses an ETag when slots were lost."""
     with Cluster(rf=3, **SETTINGS) as growing, Cluster(rf=2, **SETTINGS) as losing:
         first = growing.nodes[0]
         for prefix in ("kept-", "gone-"):
@@ -171,16 +171,16 @@ def recover_purged(_options: argparse.Namespace) -> None:
         take_lost_locks(losing.nodes[0], locks)
         joining.send(signal.SIGCONT)
         recover_at(first)
-        wait_until("the copies are made again", lambda: first.ask("GET", "/cluster/change").status == 404, 60)
+        wait_until("the replicas are rebuilt", lambda: first.ask("GET", "/cluster/change").status == 404, 60)
         wait_until("the cluster is healthy", lambda: healthy(first) and healthy(joining), 30)
         # A purge sends the floors to both replicas.
         send_all(first, "PUT", "later-")
         delete_and_purge(first, "later-")
         found = statuses(joining, "kept-", "linearizable").count(200)
-        check(found == KEYS, f"{found} of {KEYS} keys are read")
-        check(set(statuses(joining, "gone-", "linearizable")) == {404}, "no deleted key is back")
+        check(found == KEYS, f"{found} of {KEYS} keys are readable")
+        check(set(statuses(joining, "gone-", "linearizable")) == {404}, "no deleted key has reappeared")
 
 
 def recover_at(node: Node) -> None:
-    code, out, told_on_stderr = a3("recover", "--host", node.url, "--yes", "-o", "json")
-    check(code == 0, f"recovered with {json.loads(out)['members']}" if code == 0 else told_on_stderr)
+    code, out, stderr = a3("recover", "--host", node.url, "--yes", "-o", "json")
+    check(code == 0, f"recovered with {json.loads(out)['members']}" if code == 0 else stderr)

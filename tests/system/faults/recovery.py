@@ -1,4 +1,4 @@
-"""Clusters that lost their majority, and go on with the members that are left (docs/operations/)."""
+"""Recovery of a cluster that has lost its majority, using the surviving members (docs/operations/)."""
 
 import argparse
 import json
@@ -14,7 +14,7 @@ SETTINGS = {"GOSSIP_INTERVAL": "200ms"}
 
 
 def a3(*arguments: str) -> tuple[int, str, str]:
-    """Runs a command without a terminal: its exit code, and what it printed."""
+    """Runs an `a3` command without a terminal, and returns its exit code, stdout and stderr."""
     done = subprocess.run(
         [program(), *arguments], check=False, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=180
     )
@@ -22,7 +22,7 @@ def a3(*arguments: str) -> tuple[int, str, str]:
 
 
 def fill(cluster: Cluster) -> None:
-    """Keys of which each member has a copy on its disk, written with a condition."""
+    """Stores the keys on every member, and then updates each with a conditional write."""
     client = Client(cluster.nodes[0].http)
     for n in range(KEYS):
         answer = client.ask("PUT", path_of(f"key-{n}", consistency="all"), b"1")
@@ -31,85 +31,85 @@ def fill(cluster: Cluster) -> None:
             raise Failed(f"key-{n}: {answer}")
 
 
-def all_there(node: Node, title: str) -> None:
-    """Each key has its value, and takes a conditional write; a new key can be created."""
+def verify_all_keys(node: Node, title: str) -> None:
+    """Checks that every key has its value and accepts a conditional write, and that a new key can be created."""
     client = Client(node.http)
     for n in range(KEYS):
         found = client.ask("GET", path_of(f"key-{n}", consistency="linearizable"))
-        same = client.ask("PUT", path_of(f"key-{n}"), found.body, {"If-Match": f'"{found.version}"'})
-        if found.body != f"value {n}".encode() or not same.ok:
-            raise Failed(f"key-{n} at {node.name}: {found}, {same}")
+        rewritten = client.ask("PUT", path_of(f"key-{n}"), found.body, {"If-Match": f'"{found.version}"'})
+        if found.body != f"value {n}".encode() or not rewritten.ok:
+            raise Failed(f"key-{n} at {node.name}: {found}, {rewritten}")
     created = client.ask("PUT", path_of(title), b"1", {"If-None-Match": "*"})
-    check(created.ok, f"{title}: {KEYS} keys are read and written with conditions at {node.name}")
+    check(created.ok, f"{title}: {KEYS} keys can be read and conditionally written on {node.name}")
 
 
-def recovered(node: Node, lost: str) -> None:
-    """Recovers the cluster at that node, after a refusal for want of a terminal."""
-    code, _, told = a3("recover", "--host", node.url)
-    check(code == 2 and "--yes" in told and "nothing was changed" in told, "without a terminal it needs --yes")
-    code, out, told = a3("recover", "--host", node.url, "--yes", "-o", "json")
-    members = json.loads(out)["members"] if code == 0 else told
-    check(members == [node.name], f"{node.name} goes on alone, {lost} given up")
-    code, _, told = a3("recover", "--host", node.url, "--yes")
-    check(code == 1 and "no recovery is needed" in told, "the same command once more changes nothing")
+def recover_on(node: Node, lost: str) -> None:
+    """Recovers the cluster on this node, after checking that the command refuses to run without confirmation."""
+    code, _, stderr = a3("recover", "--host", node.url)
+    check(code == 2 and "--yes" in stderr and "nothing was changed" in stderr, "without a terminal, a3 recover requires --yes")
+    code, out, stderr = a3("recover", "--host", node.url, "--yes", "-o", "json")
+    members = json.loads(out)["members"] if code == 0 else stderr
+    check(members == [node.name], f"{node.name} is the only member after the removal of {lost}")
+    code, _, stderr = a3("recover", "--host", node.url, "--yes")
+    check(code == 1 and "no recovery is needed" in stderr, "running a3 recover again changes nothing")
     events = json.dumps(node.ask("GET", "/cluster/events").json())
-    check("recovered the cluster" in events, f"the events of {node.name} have the recovery")
+    check("recovered the cluster" in events, f"the event log of {node.name} records the recovery")
 
 
-def stopped(node: Node, what: str) -> None:
+def check_fenced(node: Node, what: str) -> None:
     code = node.exit_code(30)
-    said = "a3 recover removed it" in node.tail() or "has n" in node.tail()
-    check(code == 78 and said, f"{what}: {node.name} ends with exit code {code} and says why")
+    has_logged_reason = "a3 recover removed it" in node.tail() or "has n" in node.tail()
+    check(code == 78 and has_logged_reason, f"{what}: {node.name} exits with code {code} and logs the reason")
 
 
 def disks_lost(count: int, waiting: bool) -> None:
-    """All members but one lose their disks, and come back with empty ones: before the recovery (`waiting`), or after it."""
+    """All members but one lose their disks and restart with empty ones, either before the recovery (`waiting`) or after it."""
     with Cluster(count, rf=count, **SETTINGS) as cluster:
         fill(cluster)
         first, *others = cluster.nodes
-        code, _, told = a3("recover", "--host", first.url, "--yes")
-        check(code == 1 and "no recovery is needed" in told, "a healthy cluster is not recovered")
+        code, _, stderr = a3("recover", "--host", first.url, "--yes")
+        check(code == 1 and "no recovery is needed" in stderr, "a3 recover refuses to run on a healthy cluster")
         for node in others:
             node.kill()
             shutil.move(node.data, node.data + "-old")
             if waiting:
                 node.start()
-        recovered(first, ", ".join(node.name for node in others))
+        recover_on(first, ", ".join(node.name for node in others))
         if not waiting:
-            all_there(first, f"one of {count}")
+            verify_all_keys(first, f"one of {count}")
             for node in others:
                 node.start()
         for node in others:
             node.wait_ready(60)
-        wait_until("no slot moves any more", lambda: first.ask("GET", "/cluster/change").status == 404, 60)
-        wait_until("all copies are made again", lambda: all(map(healthy, cluster.nodes)), 30)
-        all_there(others[-1], f"{count} again")
-        back = others[0]
-        back.stop()
-        empty, back.data = back.data, back.data + "-old"
-        back.start()
-        stopped(back, "with its disk of before")
-        back.data = empty
-        back.start().wait_ready(30)
+        wait_until("all slots have finished moving", lambda: first.ask("GET", "/cluster/change").status == 404, 60)
+        wait_until("all replicas are rebuilt", lambda: all(map(healthy, cluster.nodes)), 30)
+        verify_all_keys(others[-1], f"{count} again")
+        returning = others[0]
+        returning.stop()
+        new_directory, returning.data = returning.data, returning.data + "-old"
+        returning.start()
+        check_fenced(returning, "restarted on its old disk")
+        returning.data = new_directory
+        returning.start().wait_ready(30)
 
 
-def came_back() -> None:
-    """Two of three members were paused, and are given up. They were a majority."""
+def paused_majority_returns() -> None:
+    """A recovery removes two of three members while they are paused. They must exit on resuming, although they form a majority."""
     with Cluster(3, rf=3, **SETTINGS) as cluster:
         fill(cluster)
         first, *others = cluster.nodes
         for node in others:
             node.send(signal.SIGSTOP)
-        recovered(first, "n2 and n3")
+        recover_on(first, "n2 and n3")
         for node in others:
             node.send(signal.SIGCONT)
         for node in others:
-            stopped(node, "it lived after all")
-        all_there(first, "alone")
+            check_fenced(node, "resumed after its removal")
+        verify_all_keys(first, "alone")
 
 
 def recover(_options: argparse.Namespace) -> None:
-    """All members but one are lost: `a3 recover` goes on with what is left, and fences those that come back."""
+    """After all members but one are lost, `a3 recover` continues with the survivor and fences off any that return."""
     disks_lost(2, waiting=False)
     disks_lost(3, waiting=True)
-    came_back()
+    paused_majority_returns()

@@ -1,4 +1,4 @@
-"""A slow network: a relay in front of the mesh port of a node delays all bytes, and limits their rate."""
+"""Simulates a slow network with a relay in front of each node's mesh port, which adds latency and limits bandwidth."""
 
 import asyncio
 import contextlib
@@ -8,13 +8,13 @@ import time
 
 from cluster import Cluster, Node
 
-# The relay has the same port as its node, at another address of loopback.
+# The relay listens on the same port as its node, but on a different loopback address.
 ADDRESS = "127.0.0.2"
 PIECE_BYTES = 16384
 
 
 class Relay:
-    """Its attributes may change while it runs. It ends with the script."""
+    """A relay whose latency and bandwidth can be changed at any time. It runs until the process exits."""
 
     def __init__(self, node: Node) -> None:
         self.round_trip = 0.0
@@ -34,7 +34,7 @@ class Relay:
 
     async def connect(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.suppress(OSError), contextlib.closing(writer):
-            await asyncio.sleep(self.round_trip)  # The handshake of TCP.
+            await asyncio.sleep(self.round_trip)  # Simulates the TCP handshake.
             from_node, to_node = await asyncio.open_connection("127.0.0.1", self.port, limit=PIECE_BYTES)
             with contextlib.closing(to_node):
                 to_node.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, PIECE_BYTES * 4)
@@ -65,7 +65,7 @@ class Relay:
 
 
 def relays(cluster: Cluster) -> list[Relay]:
-    """Puts each node behind a relay, for its next start."""
+    """Puts each node behind a relay. This takes effect the next time the node starts."""
     for node in cluster.nodes:
         node.settings["SEEDS"] = ",".join(f"{ADDRESS}:{seed.grpc}" for seed in cluster.nodes)
     return [Relay(node) for node in cluster.nodes]

@@ -1,4 +1,4 @@
-"""A cluster that fills its disks gets out again by itself."""
+"""A cluster recovers from full disks without operator action."""
 
 import argparse
 import contextlib
@@ -53,42 +53,42 @@ def used(node: Node) -> float:
     return disk.used / (disk.used + disk.free)
 
 
-def backup_has(cluster: Cluster, keys: list[str]) -> None:
+def check_backup(cluster: Cluster, keys: list[str]) -> None:
     file = os.path.join(cluster.folder, "full.db")
     run(program(), "backup", "--host", cluster.nodes[0].url, file)
     run(program(), "restore", file, env=cluster.nodes[0].environment(DATA_DIR=os.path.join(cluster.folder, "restored")))
     lines = run(program(), "export", "--backup", file).count("\n")
-    check(lines >= 0.9 * len(keys), f"a full node gives a backup of {lines} records, which can be restored")
+    check(lines >= 0.9 * len(keys), f"a node with a full disk produces a restorable backup of {lines} records")
 
 
 def room(options: argparse.Namespace) -> None:
-    """Three small disks are filled, and emptied by deletes and by expiry. Nothing is lost, and the space returns."""
+    """Three small disks are filled, and then emptied by deletes or expiry. No data is lost, and the space is reclaimed."""
     cluster = Cluster(rf=3)
     with contextlib.ExitStack() as stack:
         for node in cluster.nodes:
             node.data = os.path.join(stack.enter_context(small_disk(64) if options.ci else ext4(400)), "node")
         stack.enter_context(cluster)
         first = cluster.nodes[0]
-        for number, way in enumerate(("deletes", "expiry") if options.ci else ("deletes", "expiry", "deletes")):
-            ttl = {"ttl": "25s" if options.ci else "90s"} if way == "expiry" else {}
+        for number, freed_by in enumerate(("deletes", "expiry") if options.ci else ("deletes", "expiry", "deletes")):
+            ttl = {"ttl": "25s" if options.ci else "90s"} if freed_by == "expiry" else {}
             keys, sent = put_until_full(first, f"round{number}", ttl)
-            check(min(map(used, cluster.nodes)) > 0.8, f"507 after {len(keys)} values, at {used(first):.0%} of the disk")
-            wait_until("a3 status says it", lambda: "is full" in status_of(first)[1], 10)
+            check(min(map(used, cluster.nodes)) > 0.8, f"writes return 507 after {len(keys)} values, with the disk {used(first):.0%} full")
+            wait_until("a3 status reports the full disk", lambda: "is full" in status_of(first)[1], 10)
             check(status_of(first)[0] == 69 and first.ready(), "a3 status fails and says why, and the node stays ready")
             for node in cluster.nodes:
                 (node.kill if node is first else node.stop)()
                 node.start().wait_ready(30)
-            if way == "deletes":
+            if freed_by == "deletes":
                 wait_until("all nodes serve", lambda keys=keys: first.get(keys[0], consistency="all").ok, 30)
                 lost = [key for key in keys if first.get(key).body != value_of(key)]
-                check(not lost, f"all nodes have restarted while full, and every value is read {lost[:3]}")
+                check(not lost, f"every value is readable after all nodes restart with full disks {lost[:3]}")
                 if number == 0:
-                    backup_has(cluster, keys)
+                    check_backup(cluster, keys)
                 failed = [answer for key in sent if not (answer := first.delete(key, timeout="10s")).ok]
-                check(not failed and first.put("after", b"v").ok, f"deletes work, and then values at once {failed[:1]}")
-            wait_until("the space returns", lambda: max(map(used, cluster.nodes)) < 0.3, 150, every=0.5)
-            say(f"  ok  after {way}, {used(first):.0%} of the disk is in use")
+                check(not failed and first.put("after", b"v").ok, f"deletes succeed, and writes resume immediately {failed[:1]}")
+            wait_until("the disk space is reclaimed", lambda: max(map(used, cluster.nodes)) < 0.3, 150, every=0.5)
+            say(f"  ok  after {freed_by}, {used(first):.0%} of the disk is in use")
             cluster.settle(60)
         first.kill()
         fill(os.path.dirname(first.data))
-        check(first.start().wait_ready().get("after").ok, "a node starts and reads on a disk that another program has filled")
+        check(first.start().wait_ready().get("after").ok, "a node starts and serves reads on a disk that another program has filled")

@@ -1,4 +1,4 @@
-"""Power cuts and failed syncs on file systems of their own: what was acknowledged later is there, and looks like no rollback."""
+"""Power failures and failed syncs on dedicated file systems: acknowledged writes survive, and no rollback is falsely reported."""
 
 import argparse
 import contextlib
@@ -19,12 +19,12 @@ from .disks import fill, small_disk
 
 @contextlib.contextmanager
 def mounted(image: str, folder: str) -> Iterator[str]:
-    """The file system in an image file, on a loop device. Both are gone afterwards."""
+    """Mounts an image file through a loop device, and releases both the mount and the device on exit."""
     os.makedirs(folder, exist_ok=True)
     try:
         device = run("losetup", "-f", "--show", image).strip()
     except (Failed, FileNotFoundError) as problem:
-        raise Skipped(f"a loop device cannot be had here: {problem}") from None
+        raise Skipped(f"no loop device is available: {problem}") from None
     try:
         run("mount", device, folder)
     except Failed as problem:
@@ -38,7 +38,7 @@ def mounted(image: str, folder: str) -> Iterator[str]:
 
 
 def failed_sync(_options: argparse.Namespace) -> None:
-    """A sync fails, the node is started again, and the power fails: all that it acknowledged after its start is there."""
+    """A node restarts after a failed sync and then loses power. Every write that it acknowledged after the restart survives."""
     with small_disk(mib=96) as disk, Cluster(count=1, rf=1) as cluster:
         image, node = os.path.join(disk, "image"), cluster.nodes[0]
         run("fallocate", "-l", "80M", image)
@@ -54,10 +54,10 @@ def failed_sync(_options: argparse.Namespace) -> None:
             write(node, stored, "before", 20)
             ballast = fill(disk)
             write(node, {}, "lost", 4000)
-            check(node.exit_code(20) not in (0, -9), "a sync failed, and the node ended by itself")
+            check(node.exit_code(20) not in (0, -9), "the node exits on its own after a failed sync")
             os.remove(ballast)
             node.start().wait_ready()
-            check(write(node, stored, "after", 40) == 40, "with space again it writes")
+            check(write(node, stored, "after", 40) == 40, "the node accepts writes once space is available again")
             # A copy of the image shows the device as it is after a power loss.
             copy = os.path.join(cluster.folder, "image")
             run("cp", "--sparse=always", image, copy)
@@ -67,24 +67,24 @@ def failed_sync(_options: argparse.Namespace) -> None:
             node.start().wait_ready()
             client = Client(node.http)
             lost = [key for key, value in stored.items() if client.ask("GET", path_of(key)).body != value]
-            check(not lost, f"all {len(stored)} acknowledged keys are there after a power cut {lost[:3]}")
+            check(not lost, f"all {len(stored)} acknowledged keys survive a power failure {lost[:3]}")
             node.kill()
 
 
-def write(node: Node, stored: dict[str, bytes], prefix: str, most: int) -> int:
-    """Writes keys until one fails; how many were acknowledged."""
+def write(node: Node, stored: dict[str, bytes], prefix: str, limit: int) -> int:
+    """Writes keys until a write fails, and returns how many were acknowledged."""
     client = Client(node.http, 30)
-    for n in range(most):
+    for n in range(limit):
         key, value = f"{prefix}-{n:05}", os.urandom(4096)
         if not client.ask("PUT", path_of(key), value).ok:
             return n
         stored[key] = value
-    return most
+    return limit
 
 
 def verify_own_copies(load: Load, node: Node) -> None:
-    """The node has every write that it has acknowledged itself. It may lack others without a hint:
-    the coordinator leaves the hints, and that may have been this node as its power failed."""
+    """Checks that the node has every write that it acknowledged as a replica. Other writes may be missing without a hint,
+    because the coordinator creates the hints, and this node may have been the coordinator when it lost power."""
     acknowledged = {op.key: op.number for op in load.ops if op.kind == "PUT"
                     and op.status in (200, 201) and node.name in json.loads(op.body)["acked"]}
     client = Client(node.http)
@@ -92,14 +92,14 @@ def verify_own_copies(load: Load, node: Node) -> None:
         answer = client.ask("GET", path_of(key.name, consistency="one"))
         if answer.status != 200:
             raise Failed(f"GET {key.name} at {node.name}: {answer}")
-        has, least = key.number_in(answer.body), acknowledged.get(key.name, 0)
-        if has < least:
-            raise Failed(f"{node.name} has acknowledged {least} of {key.name}, and has {has}")
+        stored, last_acknowledged = key.number_in(answer.body), acknowledged.get(key.name, 0)
+        if stored < last_acknowledged:
+            raise Failed(f"{node.name} acknowledged write {last_acknowledged} of {key.name}, but returns write {stored}")
     say(f"  ok  {node.name} has the {len(acknowledged)} keys that it had acknowledged")
 
 
 def power(options: argparse.Namespace) -> None:
-    """The power of one node fails again and again (XFS drops what was not synced): it never takes its disk for an older one."""
+    """A node loses power repeatedly (XFS drops unsynced data), and never mistakes this for a disk rollback."""
     if os.geteuid() != 0:
         raise Skipped("mounting an image needs root")
     debian("xfsprogs", "mkfs.xfs")
@@ -125,12 +125,12 @@ def power(options: argparse.Namespace) -> None:
                 with load:
                     time.sleep(1.5)
                     run("xfs_io", "-x", "-c", "shutdown", folder)
-                    wait_until("n2 ends", lambda: victim.process.poll() is not None, 20)
+                    wait_until("n2 exits", lambda: victim.process.poll() is not None, 20)
         with mounted(image, folder):
             victim.start()
             cluster.wait_ready(30)
             cluster.drained(30)
             load.verify(cluster.nodes)
             log = pathlib.Path(victim.log).read_text(errors="replace")
-            check(LOST not in log and "was moved aside" not in log, f"{cut + 1} power cuts, and nothing acknowledged was lost")
+            check(LOST not in log and "was moved aside" not in log, f"no acknowledged data was lost in {cut + 1} power failures")
             victim.kill()

@@ -1,1 +1,1 @@
-"""The parts of the check `recipes`."""
+"""Helpers for the `recipes` check."""

@@ -1,4 +1,4 @@
-"""Chromium with a stored video, and with Basic credentials that it remembers."""
+"""Tests video playback and cached Basic credentials in Chromium."""
 
 import contextlib
 import http.client
@@ -67,7 +67,7 @@ def seek(page: Any, url: str, how: str) -> None:
     try:
         wait_until(f"a video that is {how} loads", lambda: page.evaluate(HAS_LENGTH), 30)
         page.evaluate(SEEK)
-        wait_until(f"a video that is {how} seeks", lambda: page.evaluate(HAS_ARRIVED), 30)
+        wait_until(f"seeking finishes in a video that is {how}", lambda: page.evaluate(HAS_ARRIVED), 30)
     except Failed as problem:
         raise Failed(f"{problem}; statuses {statuses}, failed requests {failures}, video {page.evaluate(STATE)}") from None
     check(206 in statuses, f"Chromium seeks in a video that is {how}")
@@ -75,9 +75,9 @@ def seek(page: Any, url: str, how: str) -> None:
 
 
 def video(node: Node, html: str) -> None:
-    # The browser of the checks resolves no name, not even localhost.
+    # The test browser cannot resolve host names, not even localhost.
     with browsing() as browser, other_site(html.replace("localhost", "127.0.0.1")) as site:
-        seek(browser.page(), site, "embedded in a page of another site")
+        seek(browser.page(), site, "embedded on another site")
         seek(browser.page(), f"{node.url}/kv/{VIDEO}", "opened directly")
 
 
@@ -89,7 +89,7 @@ class Seen(NamedTuple):
 
 
 def remembered_basic(node: Node, token: str) -> None:
-    """A node never asks a browser for a password. So a proxy asks once, and passes on all other requests unchanged."""
+    """Nodes never prompt a browser for a password, so a proxy prompts once and forwards all other requests unchanged."""
     seen: list[Seen] = []
 
     class Proxy(Handler):
@@ -114,18 +114,18 @@ def remembered_basic(node: Node, token: str) -> None:
         page.goto(f"{url}/kv/flags/private")
         check(seen == [Seen("GET", False, 401, False)], "Chromium is not asked for a password")
         page.goto(f"http://me:{token}@127.0.0.1:{port}/login")
-        check(page.goto(f"{url}/kv/flags/private").status == 200, "it remembers the password that a proxy asked for, and reads a value")
+        check(page.goto(f"{url}/kv/flags/private").status == 200, "Chromium reads a value with the password that it cached for the proxy")
         page.goto(site)
         seen.clear()
         page.evaluate(REQUESTS, url)
-        # Chromium keeps the password from the requests above, but sends it with a form. It forgets the password after a 401.
+        # Chromium omits the password from the requests above, but sends it with a form. It forgets the password after a 401.
         for method in ("POST", "GET"):
             page.goto(site)
             with page.expect_navigation():
                 page.evaluate(FORM, [method, f"{url}/tfstate/terraform/private"])
         check(
-            {request.method for request in seen if request.has_basic} == {"GET", "POST"}, "it sends the password for a page of another site"
+            {request.method for request in seen if request.has_basic} == {"GET", "POST"}, "Chromium sends the password across sites"
         )
         statuses = [request.status for request in seen]
-        check(len(statuses) == 5 and set(statuses) <= {401, 403}, f"the node rejects all requests of that page: {statuses}")
+        check(len(statuses) == 5 and set(statuses) <= {401, 403}, f"the node rejects all cross-site requests: {statuses}")
     check(node.get("terraform/private").body == b'{"serial":1}', "the state is unchanged")

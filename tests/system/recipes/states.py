@@ -1,4 +1,4 @@
-"""Runs of OpenTofu that meet at one state, an outage, and states that are large or destroyed. The reader has followed the recipe before."""
+"""Tests OpenTofu with concurrent runs, an outage, and large or destroyed states. `reader` must have followed the recipe already."""
 
 import base64
 import json
@@ -10,13 +10,13 @@ from cluster import Client, Node, check, wait_until
 from recipes.reader import Reader
 
 PAGE = "terraform-state.md"
-# These sections continue in the shell of the first one.
+# These sections run in the same shell as the first section.
 LATER = LOCKS, WORKSPACES, EXISTING, DESTROYED = "Locks", "Workspaces", "Migrating existing state", "Restoring lost state"
 OUTAGE_SECONDS = 8
 STATE = "terraform/shop"
 APPLY = "apply -auto-approve -no-color"
 LARGE_BYTES = 20 << 20
-# A run with the file `gate` keeps its lock until that pipe is opened.
+# If the named pipe `gate` exists, a run holds its lock until the test opens that pipe.
 CONFIGURATION = """
 variable "run" {}
 resource "terraform_data" "example" {
@@ -47,11 +47,11 @@ def start(reader: Reader, name: str) -> None:
 
 
 def hold(reader: Reader, node: Node, name: str) -> dict[str, str]:
-    """Starts a run that stops in the middle of its work, and returns its lock."""
+    """Starts a run that blocks partway through `apply`, and returns its lock."""
     prepare(reader, name)
     os.mkfifo(reader.home / name / "gate")
     start(reader, name)
-    wait_until(f"the run {name} is at work", (reader.home / name / "arrived").exists, 60)
+    wait_until(f"the run `{name}` has started applying", (reader.home / name / "arrived").exists, 60)
     return dict(node.get(STATE + ".tflock").json())
 
 
@@ -64,11 +64,11 @@ def two_at_once(reader: Reader, node: Node) -> None:
     prepare(reader, "second")
     code, printed = reader.type(f"tofu -chdir=second {APPLY} -var run=second -lock-timeout=1s")
     is_named = bool(code) and lock["ID"] in printed and lock["Who"] in printed
-    check(is_named, f"a second run fails at its timeout, and names the holder {'' if is_named else printed}".rstrip())
+    check(is_named, f"a second run times out and reports who holds the lock {'' if is_named else printed}".rstrip())
     start(reader, "second")
-    wait_until("the second run waits", lambda: "Acquiring state lock" in reader.type("cat second/log")[1], 60)
+    wait_until("the second run waits for the lock", lambda: "Acquiring state lock" in reader.type("cat second/log")[1], 60)
     reader.must(": > first/gate; wait $first && wait $second")
-    check(last_run(node) == "second", "with a longer timeout it waits, and runs after the first")
+    check(last_run(node) == "second", "with a longer timeout, the second run proceeds once the first has finished")
 
 
 def broken_lock(reader: Reader, node: Node) -> None:
@@ -80,16 +80,16 @@ def broken_lock(reader: Reader, node: Node) -> None:
     code, printed = reader.type(": > slow/gate; wait $slow || { cat slow/log; false; }")
     is_kept = node.get(STATE, consistency="linearizable").version == version and last_run(node) == "next"
     check(code and "409" in printed and is_kept, "after force-unlock, the first run cannot overwrite the state of the second")
-    check((reader.home / "slow" / "errored.tfstate").exists(), "it saves its own state in a file")
+    check((reader.home / "slow" / "errored.tfstate").exists(), "the rejected run saves its state to a local file")
 
 
 def unlock_by_id(reader: Reader, node: Node) -> None:
     node.ask("LOCK", f"/tfstate/{STATE}", b'{"ID":"crashed"}')
     code, printed = reader.type(f"ID=earlier; {reader.examples(PAGE)[LOCKS][0].command}")
-    check(code and "423" in printed and is_locked(node), "the command of the page leaves the lock of another ID")
+    check(code and "423" in printed and is_locked(node), "the documented command leaves a lock with a different ID in place")
     reader.must("ID=crashed")
     reader.follow(PAGE, LOCKS)
-    check(not is_locked(node), "it removes the lock of its ID")
+    check(not is_locked(node), "the documented command removes the lock with the given ID")
     is_taken = node.ask("LOCK", f"/tfstate/{STATE}", b'{"ID":"crashed"}').ok
     node.ask("UNLOCK", f"/tfstate/{STATE}")
     check(is_taken and not is_locked(node), "an UNLOCK without a body, as Terraform sends it, removes any lock")
@@ -106,16 +106,16 @@ def outage(reader: Reader, node: Node) -> None:
     time.sleep(OUTAGE_SECONDS)
     node.start().wait_ready()
     reader.must("wait $patient || { cat patient/log; false; }")
-    check(last_run(node) == "patient" and not is_locked(node), f"after {OUTAGE_SECONDS} s of outage, a run stores its state and unlocks")
+    check(last_run(node) == "patient" and not is_locked(node), f"a run saves its state and unlocks after an outage of {OUTAGE_SECONDS} s")
 
 
 def workspaces(reader: Reader, node: Node) -> None:
     code, printed = reader.type("tofu workspace new staging")
-    check(code and "not supported" in printed, "the backend has no workspaces")
+    check(code and "not supported" in printed, "the backend does not support workspaces")
     before = node.get(STATE)
     reader.follow(PAGE, WORKSPACES)
-    is_apart = node.get("terraform/staging/shop").json()["lineage"] != before.json()["lineage"]
-    check(is_apart and node.get(STATE).version == before.version, "another key has a state of its own")
+    is_independent = node.get("terraform/staging/shop").json()["lineage"] != before.json()["lineage"]
+    check(is_independent and node.get(STATE).version == before.version, "a different key holds an independent state")
 
 
 def existing_state(reader: Reader, node: Node) -> None:
@@ -123,7 +123,7 @@ def existing_state(reader: Reader, node: Node) -> None:
     (reader.home / "old.tfstate").write_text(json.dumps(state))
     node.ask("DELETE", f"/tfstate/{STATE}")
     reader.follow(PAGE, EXISTING)
-    check(len(last_run(node)) == 2 << 20, "an existing state of 2 MiB is brought in")
+    check(len(last_run(node)) == 2 << 20, "an existing state of 2 MiB can be migrated")
 
 
 def destroyed_state(reader: Reader, node: Node) -> None:
@@ -133,8 +133,8 @@ def destroyed_state(reader: Reader, node: Node) -> None:
         other = node.ask("POST", "/tfstate/terraform/staging/shop", b"{}").version
         reader.must(accident)
         reader.follow(PAGE, DESTROYED)
-        is_back = node.ask("GET", f"/tfstate/{STATE}").body == saved
-        check(is_back and node.get("terraform/staging/shop").version == other, f"after `{accident}`, only that state returns")
+        is_restored = node.ask("GET", f"/tfstate/{STATE}").body == saved
+        check(is_restored and node.get("terraform/staging/shop").version == other, f"after `{accident}`, only that state is restored")
     reader.must("A3_TOKEN=$own")
 
 
@@ -144,7 +144,7 @@ def large_state(reader: Reader) -> None:
     (reader.home / "large" / "text").write_text(text)
     reader.must(f"tofu -chdir=large {APPLY}")
     state = json.loads(reader.must("tofu state pull 2> /dev/null"))
-    check(state["outputs"]["text"]["value"] == text, "a state of 20 MiB is written, and read in another directory")
+    check(state["outputs"]["text"]["value"] == text, "a 20 MiB state can be written, and read back from another directory")
 
 
 def encrypted_state(reader: Reader, node: Node) -> None:
@@ -152,4 +152,4 @@ def encrypted_state(reader: Reader, node: Node) -> None:
     prepare(reader, "secret", CONFIGURATION + ENCRYPTION)
     reader.must(f"tofu -chdir=secret {APPLY} -var run=hidden")
     is_encrypted = "encrypted_data" in node.get(STATE, consistency="linearizable").json()
-    check(is_encrypted and "hidden" in reader.must("tofu -chdir=secret output run"), "an encrypted state is written and read")
+    check(is_encrypted and "hidden" in reader.must("tofu -chdir=secret output run"), "an encrypted state can be written and read back")

@@ -43,16 +43,16 @@ class Container:
         # The container manages its own cgroups, in the only hierarchy that recent versions of systemd support.
         self.process = spawn(command, log, {**os.environ, "SYSTEMD_NSPAWN_UNIFIED_HIERARCHY": "1"})
         try:
-            wait_until("systemd", self._has_started, 120)
+            wait_until("systemd has started", self._has_started, 120)
         except Failed as problem:
             self.close()
-            raise Skipped(f"no container with systemd: {problem} {log.read_text(errors='replace')[-1000:]}") from None
+            raise Skipped(f"cannot start a systemd container: {problem} {log.read_text(errors='replace')[-1000:]}") from None
         finally:
             log.unlink()
 
     def _has_started(self) -> bool:
         if self.process.poll() is not None:
-            raise Failed(f"ended with {self.process.returncode}.")
+            raise Failed(f"the container exited with code {self.process.returncode}.")
         try:
             return run(*self.command("systemctl", "is-active", "basic.target")).strip() == "active"
         except (Failed, IndexError):
@@ -76,7 +76,7 @@ class Container:
         self.process.wait()
         self.folder.rmdir()
         self.packages.close()
-        wait_until("the end of the container's processes", lambda: "populated 0" in (self.group / "cgroup.events").read_text(), 60)
+        wait_until("all container processes have exited", lambda: "populated 0" in (self.group / "cgroup.events").read_text(), 60)
         # On a host with both cgroup versions, systemd mirrors its groups in the v1 hierarchy.
         for group in (self.group, str(self.group).replace("/unified/", "/systemd/", 1)):
             for folder, _, _ in os.walk(group, topdown=False):
@@ -90,7 +90,7 @@ def _new_control_group() -> pathlib.Path:
         ours = pathlib.Path("/proc/self/cgroup").read_text().rpartition("0::")[2].strip()
         return pathlib.Path(tempfile.mkdtemp(prefix="a3-container-", dir=mount + ours))
     except (Failed, OSError) as problem:
-        raise Skipped(f"no control group for a container: {problem}") from None
+        raise Skipped(f"cannot create a cgroup for the container: {problem}") from None
 
 
 def _child(pid: int) -> int:

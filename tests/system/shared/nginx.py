@@ -28,7 +28,7 @@ def start(cluster: Cluster, servers: str, port: int) -> None:
     with open(settings, "w") as file:
         file.write(SETTINGS.format(folder=cluster.folder, servers=servers))
     spawn([install(), "-p", cluster.folder, "-c", settings], os.path.join(cluster.folder, "nginx.log"))
-    wait_until("nginx answers", lambda: Client(port).ask("GET", "/livez").status, 10)
+    wait_until("nginx responds", lambda: Client(port).ask("GET", "/livez").status, 10)
 
 
 def before(cluster: Cluster, node: Node) -> int:

@@ -68,7 +68,7 @@ def sections(page: pathlib.Path) -> dict[str, list[Example]]:
             exit_codes = tuple(map(int, MAY_FAIL.findall(preceding)))
             examples += _examples(page.name, line + 1, block["text"], exit_codes)
         else:
-            raise Failed(f"{page.name}:{line}: show this as a command with its output, so that it is tried")
+            raise Failed(f"{page.name}:{line}: show this as a command with its output, so that it is tested")
     return found
 
 

@@ -1,11 +1,11 @@
-// Turns the series of tiles and timelines into texts and colours, with Grafana's own library.
-// panels.py runs it in the folder that has the library, with a JSON file of panels as its argument.
+// Uses Grafana's own library to compute the text and colors that tiles and timelines display.
+// panels.py runs this script where the library is installed, and passes it a JSON file of panels.
 
 import { readFileSync } from "node:fs";
 import { createRequire } from "node:module";
 
 const require = createRequire(`${process.cwd()}/`);
-// The library uses the globals of a browser while it loads.
+// The library needs browser globals while it loads.
 const { window } = new (require("jsdom").JSDOM)("", { url: "http://localhost/" });
 for (const name of ["window", "document", "navigator", "localStorage"]) globalThis[name] ??= window[name];
 const grafana = require("@grafana/data");
@@ -36,7 +36,7 @@ function tile({ fieldConfig, options }, data) {
   return values.map(({ display }) => [display.title ?? "", [shown(display, textMode === "name" ? (display.title ?? "") : undefined)]]);
 }
 
-// The state timeline is part of Grafana's server and not of the library, so its rules are here.
+// The library does not include Grafana's state timeline, so its rules are reimplemented here.
 function timeline({ options }, data, end) {
   return data.map((sparse) => {
     const { config, display, values } = grafana.applyNullInsertThreshold({ frame: sparse, refFieldPseudoMax: end * 1000 }).fields[1];

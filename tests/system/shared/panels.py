@@ -20,7 +20,7 @@ STEP = 2
 Json = dict[str, Any]
 # A label and its color.
 State = tuple[str, str]
-# The states of each series, by its legend. A tile has one state, and a timeline one for each bar.
+# The states of each series, keyed by legend. A tile has a single state, while a timeline has one per bar.
 Shown = dict[str, list[State]]
 
 

@@ -80,7 +80,7 @@ def build(commit: str) -> str:
         os.makedirs(tree, exist_ok=True)
         run("git", "archive", "--output", f"{tree}.tar", commit, cwd=ROOT)
         run("tar", "-xf", f"{tree}.tar", "-C", tree)
-    say(f"Building a3 of {commit}")
+    say(f"Building a3 at commit {commit}")
     run("cargo", "build", "--release", "--locked", "--quiet", "--target-dir", "target", cwd=tree)
     return os.path.join(tree, "target", "release", "a3")
 

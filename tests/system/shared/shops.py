@@ -41,11 +41,11 @@ class Worker:
 
     def start(self) -> None:
         self.process = spawn(self.shop.serve, self.log, self.variables)
-        wait_until("the worker serves", self.front_page, 60)
+        wait_until("the worker responds", self.front_page, 60)
 
     def front_page(self) -> dict[str, Any]:
         """Fetches the front page. Returns an empty dict if the request fails."""
-        assert self.process.poll() is None, f"a worker has ended:\n{self.log.read_text()[-4000:]}"
+        assert self.process.poll() is None, f"a worker has exited:\n{self.log.read_text()[-4000:]}"
         answer = Client(self.port).ask("GET", "/")
         return dict(answer.json()) if answer.ok else {}
 

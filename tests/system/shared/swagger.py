@@ -47,7 +47,7 @@ def operations(page: Any) -> list[str]:
 def first_value(page: Any, node: Node) -> None:
     check(operations(page)[:3] == ["putValue", "getValue", "deleteValue"], "PUT, GET and DELETE of a key come first")
     check(page.title() == "a3.store API" and not page.locator(".topbar, .authorization__btn, .auth-wrapper").count(),
-          "the page has our name, and no padlock on an open cluster")
+          "the page is titled a3.store API, and shows no padlock when authentication is off")
     screenshot(page, "swagger-ui.png")
     key, value = "from/swagger ui", "tried out"
     with Operation(page, "putValue") as put:
@@ -55,12 +55,12 @@ def first_value(page: Any, node: Node) -> None:
         for field, text in zip(fields, (key, value), strict=True):
             field.fill(text)
         check(put.execute() == 201 and '"stored"' in put.body.inner_text(), "PUT shows the receipt")
-        check(put.fits(*fields, put.button, put.body), "key, value, Execute and the receipt are on one screen")
+        check(put.fits(*fields, put.button, put.body), "the key, value, Execute button and receipt fit on one screen")
         put.block.evaluate("block => block.scrollIntoView()")
         screenshot(page, "swagger-ui-put.png")
         put.block.locator(".more").click()
-        check(put.block.locator('tr[data-param-name="If-Match"]').is_visible(), "the other parameters unfold")
-    check(node.get(key).body == value.encode(), "the node has the value")
+        check(put.block.locator('tr[data-param-name="If-Match"]').is_visible(), "the other parameters can be expanded")
+    check(node.get(key).body == value.encode(), "the node has stored the value")
     node.put("name", b"by curl")
     for name, shown in ((key, value), ("name", "by curl")):
         with Operation(page, "getValue") as get:
@@ -81,9 +81,9 @@ def examples(page: Any, node: Node) -> None:
         node.put("name", b"anas")
         with Operation(page, name) as operation:
             if operation.block.locator(".opblock-description").first.inner_text().strip().endswith(":"):
-                raise Failed(f"the folded description of {name} ends before its list")
+                raise Failed(f"the collapsed description of {name} is cut off just before a list")
             if name == "watchKeys":
-                check("curl -N" in operation.block.inner_text() and not operation.button.count(), "the endless stream names curl")
+                check("curl -N" in operation.block.inner_text() and not operation.button.count(), "watchKeys recommends using curl")
             elif name in GUARDED:
                 is_offered = operation.button.is_visible()
                 operation.block.locator(".more").click()
@@ -104,6 +104,6 @@ def judge(name: str, status: int, shown: str) -> None:
         result = json.JSONDecoder().raw_decode(shown[shown.index("{"):])[0]
         check(result.get("ok") or result.get("stored") == 2, f"{name} stores its example")
     if name == "touchValue":
-        check('"value": 1' in shown, "PATCH adds to a counter")
+        check('"value": 1' in shown, "PATCH increments a counter")
     if name == "exportRecords":
         check('"key":"name"' in shown, "the export is shown")

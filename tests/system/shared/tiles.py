@@ -73,7 +73,7 @@ def check_all(client: Client, found: dict[str, Json], nodes: list[str], at: Mome
         *coloured(panels, {"gray"}),
     ]
     alone = look(at.healthy, victim, job="a3")
-    wrong["beside other jobs"] = [f"{key}: {panels[key]}, not {alone[key]}" for key in panels if panels[key] != alone[key]]
+    wrong["with other scrape jobs"] = [f"{key}: {panels[key]}, not {alone[key]}" for key in panels if panels[key] != alone[key]]
 
     panels = look(at.one_dead, victim)
     wrong["a minute after a node is killed"] = [

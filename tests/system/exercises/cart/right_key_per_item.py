@@ -1,4 +1,4 @@
-"""Gives each item a key."""
+"""Stores each item under its own key."""
 
 from a3_store import Store
 
