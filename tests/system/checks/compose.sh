@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
 # Tests the image and compose.yaml with the commands of docs/operations/install.md.
-# The script builds the
-# image, and runs it alone without settings. Then it starts all services, and writes a value at one
-# node. It kills a container, reads the value at another node, and restarts the container. Once the
-# cluster is healthy and in sync, the script removes everything.
-# Without the image of Grafana, all other steps run, and the exit code is 77.
+# The script builds the image and runs it standalone with no settings. Then it starts all services
+# and writes a value through one node. It kills that container, reads the value from another node,
+# and restarts the container. Once the cluster is healthy and in sync, the script removes
+# everything.
+# If the Grafana image is unavailable, all other steps still run, and the exit code is 77.
 # Needs Docker. As root, the script installs Debian's docker.io and docker-compose, and starts an
-# engine if none runs.
+# engine if none is running.
 # BASE_IMAGES names a command that builds the base images if no image registry is reachable.
 set -euo pipefail
 cd "$(dirname "$0")/../../.."
@@ -62,30 +62,30 @@ for image in rust:1-bookworm debian:bookworm-slim "$prometheus"; do
   docker image inspect "$image" >/dev/null 2>&1 && continue
   say "Getting $image"
   docker pull -q "$image" >/dev/null 2>&1 && continue
-  [ -n "${BASE_IMAGES:-}" ] || fail "$image cannot be pulled; set BASE_IMAGES to a command that makes the base images"
+  [ -n "${BASE_IMAGES:-}" ] || fail "$image cannot be pulled; set BASE_IMAGES to a command that builds the base images"
   "$BASE_IMAGES" >/dev/null 2>&1
-  # The command need not know which version compose.yaml names.
+  # The command need not know which version compose.yaml specifies.
   docker image inspect "$image" >/dev/null 2>&1 || docker tag "${image%:*}:latest" "$image" 2>/dev/null ||
-    fail "BASE_IMAGES made no $image"
+    fail "BASE_IMAGES did not build $image"
 done
 
-# The file must have no version. Then docker-compose 1.29 reads it by the Compose Specification, as
+# Without a version field, docker-compose 1.29 follows the Compose Specification, just as
 # v2 does.
-if grep -q '^version:' compose.yaml; then fail "compose.yaml names a version"; fi
+if grep -q '^version:' compose.yaml; then fail "compose.yaml has a version field"; fi
 compose config -q || fail "compose.yaml does not parse"
-say "  ok  $(compose version 2>/dev/null | head -n 1) reads compose.yaml by the Compose Specification"
+say "  ok  $(compose version 2>/dev/null | head -n 1) reads compose.yaml according to the Compose Specification"
 grafana=""
 if docker image inspect "$grafana_image" >/dev/null 2>&1 || timeout 120 docker pull -q "$grafana_image" >/dev/null 2>&1; then
   grafana=grafana
 else
-  say "  --  Grafana is left out: its image cannot be had here"
+  say "  --  Grafana is skipped because its image is unavailable"
   printf 'services:\n  grafana:\n    image: debian:bookworm-slim\n    entrypoint: [sleep, infinity]\n' >"$work/no-grafana.yaml"
   export COMPOSE_FILE="compose.yaml:$work/no-grafana.yaml"
 fi
 
-# Types the example of the page that begins like this.
+# Runs the example on the installation page that starts with $1.
 type_example() { eval "$(python3 tests/system/shared/pages.py docs/operations/install.md "$1")"; }
-# The examples call this. A build may need a package cache on this machine.
+# Wraps docker for the examples, because a build may need to reach a package cache on the host.
 docker() {
   case $1 in
     build) command docker build --network host "${@:2}" ;;
@@ -96,11 +96,11 @@ docker() {
 
 say "Building the image"
 type_example "docker build" >"$work/build.log" 2>&1 || { tail -n 40 "$work/build.log"; fail "docker build"; }
-say "  ok  the image takes $(docker image inspect -f '{{.Size}}' a3-store | awk '{printf "%.0f MB", $1 / 1e6}')," \
-  "of which $(docker run --rm --entrypoint stat a3-store -c %s /usr/local/bin/a3 | awk '{printf "%.1f MB", $1 / 1e6}') are a3"
+say "  ok  the image size is $(docker image inspect -f '{{.Size}}' a3-store | awk '{printf "%.0f MB", $1 / 1e6}')," \
+  "of which $(docker run --rm --entrypoint stat a3-store -c %s /usr/local/bin/a3 | awk '{printf "%.1f MB", $1 / 1e6}') is the a3 binary"
 user=$(docker run --rm --entrypoint id a3-store -un)
 [ "$user" = a3 ] || fail "the image runs as $user"
-say "  ok  it runs as $user"
+say "  ok  the container runs as $user"
 
 # Sends a request to a published port. It uses Python, because curl may be missing.
 ask() {
@@ -119,21 +119,21 @@ PY
 # Prints a part of the JSON at a URL. The part is a Python expression, in which `it` is the document.
 part() { ask GET "$1" | python3 -c 'import json, sys; print(eval(sys.argv[1], {"it": json.load(sys.stdin)}))' "$2"; }
 
-say "Running the image alone, without settings"
+say "Running the image standalone with no settings"
 ! docker volume inspect a3 >/dev/null 2>&1 || fail "the volume a3 exists, and the example would use it"
 type_example "docker run" >"$work/alone.log" 2>&1 &
 runs_alone() { alone=$(docker ps -q --filter volume=a3) && [ -n "$alone" ]; }
 within 20 runs_alone || { cat "$work/alone.log"; fail "docker run"; }
 alone_is_healthy() { [ "$(docker inspect -f '{{.State.Health.Status}}' "$alone")" = healthy ]; }
-within 60 alone_is_healthy || { docker logs --tail 20 "$alone"; fail "the image does not serve"; }
+within 60 alone_is_healthy || { docker logs --tail 20 "$alone"; fail "the container does not become healthy"; }
 ask PUT http://localhost:8001/kv/alone yes >/dev/null || fail "PUT at the published port"
 [ "$(ask GET http://localhost:8001/kv/alone)" = yes ] || fail "GET at the published port"
 mesh=$(docker exec "$alone" cat /proc/net/tcp | awk '$4 == "0A" && $2 ~ /:C383$/ { print $2 }')
-[ "$mesh" = 0100007F:C383 ] || fail "the mesh listens on $mesh, and not on loopback alone"
+[ "$mesh" = 0100007F:C383 ] || fail "the mesh listens on $mesh instead of loopback only"
 docker rm -f "$alone" >/dev/null
 docker volume rm a3 >/dev/null
 alone=""
-say "  ok  it serves at the published port, and its mesh listens on loopback alone"
+say "  ok  the node serves requests on the published port, and its mesh listens only on loopback"
 
 say "Starting all services"
 type_example "docker compose up" >"$work/up.log" 2>&1 &
@@ -142,11 +142,11 @@ within 120 has_started || { tail -n 40 "$work/up.log"; fail "docker compose up";
 health() { docker inspect -f '{{.State.Health.Status}}' "$(compose ps -a -q "$1")"; }
 healthy() { [ "$(health "$1")" = healthy ]; }
 for node in node1 node2 node3; do within 60 healthy "$node" || fail "$node is $(health "$node")"; done
-say "  ok  all three are healthy"
+say "  ok  all three nodes are healthy"
 
 keys=$(seq 1 20)
 for i in $keys; do ask PUT "http://127.0.0.1:8001/kv/compose/$i" "value $i" >/dev/null || fail "PUT at node1"; done
-say "  ok  20 values written at node1"
+say "  ok  20 values written through node1"
 status() { compose exec -T "$1" a3 status --host "http://127.0.0.1:800${1#node}" >"$work/status" 2>&1; }
 status node2 || { cat "$work/status"; fail "a3 status at node2"; }
 docker kill "$(compose ps -a -q node1)" >/dev/null
@@ -156,10 +156,10 @@ for i in $keys; do
   [ "$got" = "value $i" ] || fail "compose/$i reads '$got' at node3"
   ask PUT "http://127.0.0.1:8002/kv/compose/$i" "again $i" >/dev/null || fail "PUT at node2"
 done
-say "  ok  all read at node3, written again at node2"
+say "  ok  all values were read through node3 and overwritten through node2"
 gone() { ! status node2 && grep -q 'n1 is down' "$work/status"; }
 within 20 gone || { cat "$work/status"; fail "a3 status at node2 does not say that n1 is down"; }
-say "  ok  a3 status says that n1 is down, and does not end with 0"
+say "  ok  a3 status says that n1 is down, and exits with a nonzero code"
 compose start node1 >/dev/null 2>&1
 within 60 healthy node1 || fail "node1 is $(health node1)"
 drained() { for p in 8001 8002 8003; do [ "$(part "http://127.0.0.1:$p/hints" 'it["pending"]')" = 0 ] || return 1; done; }
@@ -172,13 +172,13 @@ within 60 status node2 || { cat "$work/status"; fail "a3 status at node2"; }
 equal() { [ "$(part http://127.0.0.1:8001/cluster/convergence 'it["status"]')" = equal ]; }
 ask POST http://127.0.0.1:8001/repair '{}' >/dev/null || fail "POST /repair"
 within 60 equal || { ask GET http://127.0.0.1:8001/cluster/convergence; fail "the copies do not agree"; }
-say "  ok  node1 is back and healthy, hints are drained, it reads what was written meanwhile, all copies are equal"
+say "  ok  node1 is healthy again and serves the writes it missed; all hints are delivered, and all replicas agree"
 
 up() { [ "$(part "http://127.0.0.1:9090/api/v1/query?query=sum(a3_node_ready)" 'it["data"]["result"][0]["value"][1]')" = 3 ]; }
 within 40 up || fail "Prometheus does not see three ready nodes"
 alerts=$(part http://127.0.0.1:9090/api/v1/rules '[rule["name"] for group in it["data"]["groups"] for rule in group["rules"]]')
 [[ $alerts == *"'A3NodeDown'"* ]] || fail "Prometheus has not loaded the alerts"
-say "  ok  Prometheus sees three ready nodes and has the alerts"
+say "  ok  Prometheus sees three ready nodes and has loaded the alerts"
 if [ -n "$grafana" ]; then
   boards() { [ "$(part 'http://127.0.0.1:3000/api/search?type=dash-db' 'len(it)')" -ge 3 ]; }
   within 90 boards || fail "Grafana does not list three dashboards"
@@ -188,13 +188,13 @@ begin=$SECONDS
 compose stop >/dev/null 2>&1
 for node in node1 node2 node3; do
   code=$(docker inspect -f '{{.State.ExitCode}}' "$(compose ps -a -q "$node")")
-  [ "$code" = 0 ] || fail "$node ended with $code when stopped"
+  [ "$code" = 0 ] || fail "$node exited with code $code when stopped"
 done
-say "  ok  all three stop cleanly, in $((SECONDS - begin)) s"
+say "  ok  all three nodes stop cleanly in $((SECONDS - begin)) s"
 
 say "Securing the same cluster"
 export COMPOSE_FILE="${COMPOSE_FILE:-compose.yaml}:compose.secure.yaml"
-# Without -f, so that the stand-in for Grafana stays.
+# Omit -f so that the Grafana stub in COMPOSE_FILE still applies.
 compose up --detach >"$work/up.log" 2>&1 || { tail -n 40 "$work/up.log"; fail "docker compose up"; }
 for node in node1 node2 node3; do within 60 healthy "$node" || fail "$node is $(health "$node")"; done
 install curl curl
@@ -204,12 +204,12 @@ get() { curl --silent --cacert "$work/ca.pem" "$@"; }
 got=$(get -H "Authorization: Bearer $token" https://localhost:8002/kv/compose/1)
 [ "$got" = "again 1" ] || fail "compose/1 reads '$got' over HTTPS"
 [[ $(get https://localhost:8002/kv/compose/1) == *needs-token* ]] || fail "a request without a token is not refused"
-say "  ok  the nodes have their data, and demand a token over HTTPS"
+say "  ok  the nodes keep their data and require a token over HTTPS"
 since=$(date +%s)
 scraped() {
   local query="count(timestamp(a3_node_ready)>$since)"
   [ "$(part "http://127.0.0.1:9090/api/v1/query?query=$query" 'it["data"]["result"][0]["value"][1]')" = 3 ]
 }
 within 60 scraped || fail "Prometheus does not scrape the secured nodes"
-say "  ok  Prometheus scrapes all three with its token"
+say "  ok  Prometheus scrapes all three nodes with its token"
 [ -n "$grafana" ] || exit 77

@@ -1,4 +1,4 @@
-"""Backups of a secured cluster, restored into one of another size."""
+"""Backs up a secured cluster and restores the backup into a cluster of a different size."""
 
 import json
 import os
@@ -15,7 +15,7 @@ from load import store_many
 
 
 class Operator:
-    """Runs commands with the file of the CA."""
+    """Runs CLI commands that authenticate with the CA file."""
 
     def __init__(self, ca: str, folder: pathlib.Path) -> None:
         self.env, self.ca, self.folder = {**os.environ, "CLUSTER_CA": ca}, ca, folder
@@ -28,7 +28,7 @@ class Operator:
 
     def result(self, node: Node, *arguments: str) -> Any:
         begin, done = time.monotonic(), self.a3(node, *arguments, "-o", "json")
-        check(done.returncode == 0, f"a3 {arguments[0]} in {time.monotonic() - begin:.1f} s {done.stderr}".rstrip())
+        check(done.returncode == 0, f"a3 {arguments[0]} took {time.monotonic() - begin:.1f} s {done.stderr}".rstrip())
         return json.loads(done.stdout)
 
     def interrupt(self, node: Node, after: str, *arguments: str) -> None:
@@ -50,17 +50,20 @@ def status_with(token: str, node: Node) -> int:
 
 
 def interrupted_backups(old: Cluster, operator: Operator) -> None:
-    one, backup = old.nodes[0], ("backup", "--cluster", str(operator.folder), "--keep", "2")
+    first, backup = old.nodes[0], ("backup", "--cluster", str(operator.folder), "--keep", "2")
     for _ in range(2):
-        operator.result(one, *backup)
-    operator.interrupt(one, "saved", *backup)
+        operator.result(first, *backup)
+    operator.interrupt(first, "saved", *backup)
     interrupted = operator.manifests()[-1]
     check(not interrupted["finished"], f"a backup is killed after {interrupted['keys']:,} keys")
     old.nodes[2].kill()
-    done = operator.result(one, *backup)
+    done = operator.result(first, *backup)
     manifests = operator.manifests()
-    check(done["complete"] and manifests[-1]["started_ms"] == interrupted["started_ms"], "it goes on to its end, with a node dead")
-    check(len(manifests) == 2, "the last two are kept")
+    check(
+        done["complete"] and manifests[-1]["started_ms"] == interrupted["started_ms"],
+        "the backup resumes and completes while a node is down",
+    )
+    check(len(manifests) == 2, "the two most recent backups are kept")
     incomplete(old, operator)
 
 
@@ -69,20 +72,20 @@ def incomplete(old: Cluster, operator: Operator) -> None:
     done = operator.a3(old.nodes[0], "backup", "--cluster", str(operator.folder), "--keep", "2")
     *before, last = operator.manifests()
     check(done.returncode == 1 and last["missing_slots"] and not last["complete"], f"with two nodes dead: {done.stderr.splitlines()[-1]}")
-    check([manifest["complete"] for manifest in before] == [True, True], "it displaces no complete backup")
+    check([manifest["complete"] for manifest in before] == [True, True], "an incomplete backup does not replace a complete one")
 
 
 def interrupted_restore(new: Cluster, operator: Operator) -> None:
-    one, folder = new.nodes[0], str(operator.folder)
-    operator.result(one, "backup", "--cluster", folder, "--keep", "1")
-    check(len(operator.manifests()) == 4, "a backup of the new cluster deletes none of the old one")
-    operator.interrupt(one, "restored part 1", "restore", folder)
-    done = operator.result(one, "restore", folder)
-    check(done["parts_skipped"] >= 1, f"a restore is killed, and goes on: {done}")
+    first, folder = new.nodes[0], str(operator.folder)
+    operator.result(first, "backup", "--cluster", folder, "--keep", "1")
+    check(len(operator.manifests()) == 4, "backing up the new cluster deletes none of the old cluster's backups")
+    operator.interrupt(first, "restored part 1", "restore", folder)
+    done = operator.result(first, "restore", folder)
+    check(done["parts_skipped"] >= 1, f"a killed restore resumes where it stopped: {done}")
     part = pathlib.Path(done["folder"], "keys-000001.ndjson")
     part.write_bytes(part.read_bytes().replace(b"0", b"1", 1))
-    damaged = operator.a3(one, "restore", done["folder"])
-    check(damaged.returncode == 1 and "SHA-256" in damaged.stderr, "a changed file is refused")
+    damaged = operator.a3(first, "restore", done["folder"])
+    check(damaged.returncode == 1 and "SHA-256" in damaged.stderr, "a modified backup file is rejected")
 
 
 @pytest.mark.gate
@@ -93,12 +96,12 @@ def test_restore() -> None:
 
 
 def test_interrupted() -> None:
-    """The same with a backup of three parts. Both commands are interrupted, and nodes are down."""
+    """A three-part backup and its restore both resume after an interruption. Nodes fail during the backups."""
     move(110_000, interrupted_backups, interrupted_restore)
 
 
 def strict_export(node: Node) -> bytes:
-    """On a busy machine, a fallback may stand in for a slow replica, which changes the last line."""
+    """Retries until an export is strict, because on a busy machine a fallback may stand in for a slow replica."""
 
     def attempt() -> bytes:
         body: bytes = node.ask("GET", "/export", timeout=300).body
@@ -111,17 +114,20 @@ def move(keys: int, back_up: Step, restore: Step) -> None:
     old, new = Cluster(rf=3, REQUEST_TIMEOUT="10s"), Cluster(count=4, rf=2, REQUEST_TIMEOUT="10s")
     with tempfile.TemporaryDirectory(prefix="a3-backups-") as folder:
         try:
-            operator, one = Operator(str(old.start_for_load(True)), pathlib.Path(folder, "all")), old.nodes[0]
+            operator, first = Operator(str(old.start_for_load(True)), pathlib.Path(folder, "all")), old.nodes[0]
             store_many([node.http for node in old.nodes], keys)
             answers = [
-                one.ask("PATCH", "/kv/counter?add=7"),
-                one.put("session", b"\xff\x00", ttl="1h"),
-                one.put("gone", b""),
-                one.delete("gone"),
+                first.ask("PATCH", "/kv/counter?add=7"),
+                first.put("session", b"\xff\x00", ttl="1h"),
+                first.put("gone", b""),
+                first.delete("gone"),
             ]
-            valid, revoked = (create_token(one, operator.ca, name, "--read", "") for name in ("valid", "revoked"))
-            check(all(answer.ok for answer in answers) and operator.a3(one, "token", "revoke", "revoked").returncode == 0, f"{keys:,} keys")
-            exported = one.ask("GET", "/export", timeout=300).body
+            valid, revoked = (create_token(first, operator.ca, name, "--read", "") for name in ("valid", "revoked"))
+            check(
+                all(answer.ok for answer in answers) and operator.a3(first, "token", "revoke", "revoked").returncode == 0,
+                f"{keys:,} keys are stored, and a token is revoked",
+            )
+            exported = first.ask("GET", "/export", timeout=300).body
             back_up(old, operator)
             for node in old.nodes:
                 node.kill()
@@ -132,15 +138,15 @@ def move(keys: int, back_up: Step, restore: Step) -> None:
                 node.start()
             for node in new.nodes:
                 node.wait_ready(60)
-            check(status_with(valid, new.nodes[0]) == 401, "it rejects the old tokens")
+            check(status_with(valid, new.nodes[0]) == 401, "the new cluster rejects the old tokens before the restore")
             restore(new, operator)
-            check(strict_export(new.nodes[1]) == exported, "it has every key, version and expiry time")
+            check(strict_export(new.nodes[1]) == exported, "every key, version and expiry time is restored")
             statuses = [(status_with(valid, node), status_with(revoked, node)) for node in new.nodes]
             (listed,) = (token for token in new.nodes[0].ask("GET", "/tokens").json()["tokens"] if token["revoked"])
             new.nodes[0].ask(
                 "PATCH", "/tokens", json.dumps({"tokens": [{**listed, "revoked": False, "expires_ms": int(time.time() * 1000)}]})
             )
-            check(listed in new.nodes[0].ask("GET", "/tokens").json()["tokens"], "no restore changes a revocation")
+            check(listed in new.nodes[0].ask("GET", "/tokens").json()["tokens"], "restoring a token cannot undo its revocation")
             check(statuses == [(200, 401)] * 4, "a valid token works again, and a revoked one stays revoked")
         finally:
             old.close()

@@ -1,6 +1,6 @@
 """Lints the Helm chart, renders it with several values, and tests its alerts with promtool.
 
-Installs Helm from conda-forge. The check `kubernetes` tries the chart on a real cluster.
+Installs Helm from conda-forge. The check `kubernetes` tests the chart on a real cluster.
 """
 
 import base64
@@ -36,7 +36,7 @@ def helm(verb: str, values: str, chart: str = CHART) -> subprocess.CompletedProc
 
 
 def rendered(values: str, chart: str = CHART, release: str = "a3") -> dict[str, Any]:
-    """The objects of a release, by their kind and name."""
+    """Returns the objects of a Helm release, keyed by kind and name."""
     done = helm(f"template {release}", values, chart)
     if done.returncode:
         raise Failed(f"helm template with {values}: {done.stderr}")
@@ -45,13 +45,16 @@ def rendered(values: str, chart: str = CHART, release: str = "a3") -> dict[str, 
 
 
 def settings_are_valid(objects: dict[str, Any], folder: pathlib.Path) -> None:
-    """Gives the program the variables of a pod, and the CA of the chart."""
+    """Checks that the binary accepts a pod's environment variables and the CA that the chart generates."""
     variables = objects["StatefulSet/a3"]["spec"]["template"]["spec"]["containers"][0]["env"]
     env = {one["name"]: one["value"] for one in variables if "value" in one} | objects["ConfigMap/a3-size"]["data"]
     shown = json.loads(run(program(), "config", "-o", "json", env={**env, "NODE_NUM": "1", "ADVERTISE_ADDR": "10.0.0.1"}))
-    check(set(env) <= {row["name"] for row in shown}, "each variable of a pod is a setting, and they fit together")
+    check(set(env) <= {row["name"] for row in shown}, "the pod's environment variables form a valid configuration")
     (folder / "cluster.pem").write_bytes(base64.b64decode(objects["Secret/a3-ca"]["data"]["cluster.pem"]))
-    check("BEGIN CERTIFICATE" in run(program(), "ca", "cert", str(folder / "cluster.pem")), "the key of the chart is a CA")
+    check(
+        "BEGIN CERTIFICATE" in run(program(), "ca", "cert", str(folder / "cluster.pem")),
+        "the key that the chart generates is a valid CA",
+    )
 
 
 def alerts_fire(rules: dict[str, Any], folder: pathlib.Path) -> None:
@@ -69,12 +72,15 @@ def alerts_fire(rules: dict[str, Any], folder: pathlib.Path) -> None:
     debian("prometheus", "promtool")
     (folder / "all.json").write_text(json.dumps(rules))
     run("promtool", "check", "rules", "all.json", cwd=folder)
-    check('job=\\"a3\\"' not in json.dumps(rules) and "A3NodeDown" in json.dumps(rules), "the rules of grafana/ have the release's job")
+    check(
+        'job=\\"a3\\"' not in json.dumps(rules) and "A3NodeDown" in json.dumps(rules),
+        "the alert rules from grafana/ use the release's job label",
+    )
     (folder / "rules.json").write_text(json.dumps({"groups": rules["groups"][-1:]}))
     tests = [case([], [27], [25]), case([f"_x1440 {24 * 3600}x2160"], [51], [27, 49])]
     (folder / "tests.json").write_text(json.dumps({"rule_files": ["rules.json"], "tests": tests}))
     run("promtool", "test", "rules", "tests.json", cwd=folder)
-    note("A3BackupOverdue fires 26 hours after the last backup, and also if there never was one")
+    note("A3BackupOverdue fires after 26 hours without a backup, even if none has ever succeeded")
 
 
 def test_chart() -> None:
@@ -85,42 +91,42 @@ def test_chart() -> None:
         done = helm("template a3", values)
         check(done.returncode != 0 and reason in done.stderr, f"{values} is refused")
     check(rendered("replicas=3")["StatefulSet/a3"]["spec"]["template"] == rendered("replicas=5")["StatefulSet/a3"]["spec"]["template"],
-          "scaling changes no pod")
+          "scaling leaves the pod template unchanged")
     with tempfile.TemporaryDirectory() as name:
         folder = pathlib.Path(name)
         run(os.path.join(conda("kubernetes-helm"), "helm"), "package", CHART, "--destination", name)
         objects = rendered(EVERYTHING, str(next(folder.glob("*.tgz"))))
-        boards = {file: text for key, one in objects.items() if "dashboard" in key for file, text in one["data"].items()}
-        ours = {f"a3-{file.name}": file.read_text() for file in pathlib.Path(ROOT, "grafana", "dashboards").iterdir()}
-        check(boards == ours, f"the packaged chart has the {len(ours)} dashboards of grafana/")
+        packaged = {file: text for key, one in objects.items() if "dashboard" in key for file, text in one["data"].items()}
+        originals = {f"a3-{file.name}": file.read_text() for file in pathlib.Path(ROOT, "grafana", "dashboards").iterdir()}
+        check(packaged == originals, f"the packaged chart contains the {len(originals)} dashboards from grafana/")
         settings_are_valid(objects, folder)
         alerts_fire(objects["PrometheusRule/a3"]["spec"], folder)
 
 
 def test_probe() -> None:
-    """Readiness needs a majority, also with the values of a release that lacked the switch."""
-    asks = [{"name": "A3-Majority", "value": "true"}]
-    for value, headers in (("true", asks), ("null", asks), ("false", None)):
+    """The readiness probe requires a majority by default, even with values from a release that predates the option."""
+    majority_headers = [{"name": "A3-Majority", "value": "true"}]
+    for value, headers in (("true", majority_headers), ("null", majority_headers), ("false", None)):
         pod = rendered(f"service.needsMajority={value}")["StatefulSet/a3"]["spec"]["template"]["spec"]
         probe = pod["containers"][0]["readinessProbe"]["httpGet"]
-        check((probe["path"], probe.get("httpHeaders")) == ("/readyz", headers), f"the probe with needsMajority={value}")
+        check((probe["path"], probe.get("httpHeaders")) == ("/readyz", headers), f"the probe is correct with needsMajority={value}")
 
 
 def test_releases(tmp_path: pathlib.Path) -> None:
     """Releases with the same job neither raise nor hide each other's alerts."""
-    # The pods that have an address, of three.
+    # How many of each release's three pods have an address.
     releases = {("shop", "a3"): 3, ("test", "a3"): 2, ("shop", "cache"): 0}
     groups, series = [], []
     for (namespace, name), pods in releases.items():
-        own = f'job="shop", namespace="{namespace}", service="{name}-nodes"'
+        release_labels = f'job="shop", namespace="{namespace}", service="{name}-nodes"'
         objects = rendered(EVERYTHING + ",backup.claim=", release=f"{name} --namespace {namespace}")
         rules = [rule for group in objects[f"PrometheusRule/{name}"]["spec"]["groups"] for rule in group["rules"]]
         selectors = [found for rule in rules for found in re.findall(r"\b(?:a3_|process_|up\b)[\w:]*(?:\{.*?\})?", rule["expr"])]
-        wide = [selector for selector in selectors if own not in selector]
-        check(len(selectors) >= len(rules) and not wide, f"each selector names {namespace}/{name} {wide or ''}".rstrip())
+        unscoped = [selector for selector in selectors if release_labels not in selector]
+        check(len(selectors) >= len(rules) and not unscoped, f"each selector is scoped to {namespace}/{name} {unscoped or ''}".rstrip())
         groups.append({"name": f"{namespace}/{name}", "rules": rules})
         for pod in range(pods):
-            labels = f'{own}, instance="{name}-{pod}"'
+            labels = f'{release_labels}, instance="{name}-{pod}"'
             values = {f"{metric}{{{labels}}}": 1 for metric in ("up", "a3_node_ready")}
             values |= {f'a3_mesh_peer_connected{{{labels}, peer="n{peer + 1}"}}': int(peer < pods) for peer in range(3) if peer != pod}
             series += [{"series": one, "values": f"{value}x10"} for one, value in values.items()]

@@ -1,4 +1,4 @@
-"""`a3 dev` where students run it: beside another user's cluster, in the background, and on the day after."""
+"""`a3 dev` as students run it: next to another user's cluster, in the background, and restarted the next day."""
 
 import contextlib
 import os
@@ -55,11 +55,11 @@ def test_neighbor(tmp_path: pathlib.Path) -> None:
     first = tmp_path / "first"
     second = tmp_path / "second"
     with private_ports(), running(first, "--nodes=1"), running(second, "--nodes=1", "--base-port=9001") as banner:
-        check("export A3_HOST=127.0.0.1:9001" in banner, "the banner selects the cluster")
-        check("not part of your a3 dev cluster" in a3(second, "ls"), "a command without a host warns")
+        check("export A3_HOST=127.0.0.1:9001" in banner, "the banner shows how to select the cluster")
+        check("not part of your a3 dev cluster" in a3(second, "ls"), "a command without a host prints a warning")
 
-        check("warning" not in a3(second, "ls -o json"), "JSON output stays JSON")
-        check("warning" not in a3(second, "ls", A3_HOST="127.0.0.1:9001"), "the variable silences the warning")
+        check("warning" not in a3(second, "ls -o json"), "the warning does not corrupt JSON output")
+        check("warning" not in a3(second, "ls", A3_HOST="127.0.0.1:9001"), "A3_HOST silences the warning")
         check("warning" not in a3(first, "ls"), "the owner of port 8001 is not warned")
 
 
@@ -69,7 +69,7 @@ def test_own_directory(tmp_path: pathlib.Path) -> None:
     second = tmp_path / "second"
     with private_ports(), running(first, "--nodes=1", f"--dir={first}/data"):
         with running(second, "--nodes=1", f"--dir={second}/data", "--base-port=9001", "--secure") as banner:
-            check("not part of your a3 dev cluster" in a3(second, "ls"), "a command without a host warns")
+            check("not part of your a3 dev cluster" in a3(second, "ls"), "a command without a host prints a warning")
             check("warning" not in a3(first, "ls"), "the owner of port 8001 is not warned")
 
             instructions = banner.partition("See it")[0]
@@ -93,7 +93,7 @@ def test_logout(tmp_path: pathlib.Path) -> None:
                 a3(tmp_path, line)
         finally:
             process.terminate()
-    check(process.returncode == 0, "it stops cleanly")
+    check(process.returncode == 0, "a3 dev stops cleanly")
 
 
 def test_lost_nodes(tmp_path: pathlib.Path) -> None:
@@ -105,9 +105,9 @@ def test_lost_nodes(tmp_path: pathlib.Path) -> None:
             a3(tmp_path, "dev kill 4", A3_DEV_DIR=str(directory))
             wait_until("n4 leaves", lambda: succeeds(tmp_path, "leave n4 --yes --wait"), DEADLINE)
         with running(tmp_path, f"--dir={directory}") as banner:
-            check("3 nodes, 2 copies" in banner, "the removed node stays out")
+            check("3 nodes, 2 copies" in banner, "the removed node does not rejoin")
 
         shutil.rmtree(directory / "node3")
         with running(tmp_path, f"--dir={directory}") as banner:
-            check("n3 has lost its data" in banner, "the wait is explained")
+            check("n3 has lost its data" in banner, "the banner explains why startup takes longer")
             check(a3(tmp_path, "get color --host 8003") == "blue", "the new n3 serves the key")

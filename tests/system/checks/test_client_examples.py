@@ -1,4 +1,4 @@
-"""The packages in clients/, built and installed, against a secured cluster that loses nodes."""
+"""Builds and installs the packages in clients/, and runs them against a secured cluster while nodes fail."""
 
 import argparse
 import collections
@@ -37,7 +37,7 @@ PREFIXES = ("test/", "users/", "calls/", "flags/", "report")
 ADDERS = 16
 LIMIT = 150
 
-# A worker notes each result as a line in the file of its role. It moves to the next limited counter when one is full.
+# Each worker appends its results to the log file for its role. When a counter reaches its limit, it moves on to the next one.
 PYTHON = """
 import os, sys
 from a3_store import OutOfRange, Store
@@ -96,7 +96,7 @@ for (let limited = 0; !existsSync("stop");) {
 }
 """
 
-# Each of 20 keys gets 20 additions.
+# Each program increments 20 keys 20 times.
 ROUTED = {
     "python": """
 import sys
@@ -115,13 +115,13 @@ for (let n = 0; n < 400; n++) assert.equal(await store.add(`routed/js/${n % 20}`
 """,
 }
 
-# The command for each language of a code block, and the extension of its files.
+# The interpreter and file extension for each code block language.
 LANGUAGES = {"python": ("venv/bin/python", "py"), "js": ("node", "mjs")}
 
 
 @pytest.fixture(autouse=True)
 def install(tmp_path: pathlib.Path) -> None:
-    """Installs both packages in a new current folder."""
+    """Installs both packages in a temporary directory and changes into it."""
     os.chdir(tmp_path)
     python_app(tmp_path)
     node_app(tmp_path)
@@ -135,7 +135,7 @@ def run_examples(cluster: Cluster, is_secured: bool) -> None:
     hosts = ",".join(f"127.0.0.1:{node.http}" for node in cluster.nodes)
     examples = re.findall(r"```(python|js)\n(.*?)```", PAGE.read_text(), re.DOTALL)
     if [language for language, _ in examples] != list(LANGUAGES):
-        raise Failed(f"{PAGE} has other examples than this script knows")
+        raise Failed(f"the examples in {PAGE} are not the ones this script expects")
     for language, code in examples:
         command, extension = LANGUAGES[language]
         pathlib.Path(f"example.{extension}").write_text(code)
@@ -146,7 +146,7 @@ def run_examples(cluster: Cluster, is_secured: bool) -> None:
 
 
 def run_routed(cluster: Cluster) -> None:
-    """Without routes, two thirds of the additions are forwarded. One address never answers, and one leads to a wrong path."""
+    """Checks routing with one unresponsive address and one wrong path. Without it, nodes forward two thirds of the increments."""
     def forwarded() -> float:
         return float(sum(node.metric("a3_conditional_forwarded_total") for node in cluster.nodes))
 
@@ -163,8 +163,8 @@ def run_routed(cluster: Cluster) -> None:
                     silent.accept()[0].close()
                     calls += 1
         count = forwarded() - before
-        check(count < 100, f"the client in {language} follows routes: nodes forwarded {count:.0f} of 400 additions")
-        check(calls == 1, f"it tried a silent address once ({calls})")
+        check(count < 100, f"the {language} client routes requests: nodes forwarded {count:.0f} of 400 increments")
+        check(calls == 1, f"the client tries an unresponsive address only once (attempts: {calls})")
 
 
 def lines(name: str) -> list[str]:
@@ -173,14 +173,14 @@ def lines(name: str) -> list[str]:
 
 
 def finish(processes: dict[str, subprocess.Popen[bytes]], seconds: float) -> None:
-    wait_until("the clients end", lambda: all(process.poll() is not None for process in processes.values()), seconds)
+    wait_until("the clients exit", lambda: all(process.poll() is not None for process in processes.values()), seconds)
     raise_failures(processes)
 
 
 def raise_failures(processes: dict[str, subprocess.Popen[bytes]]) -> None:
     for name, process in processes.items():
         if process.poll():
-            raise Failed(f"{name} ended with {process.returncode}:\n{pathlib.Path(f'{name}.log').read_text()[-6000:]}")
+            raise Failed(f"{name} exited with code {process.returncode}:\n{pathlib.Path(f'{name}.log').read_text()[-6000:]}")
 
 
 def start_tests() -> dict[str, subprocess.Popen[bytes]]:
@@ -189,7 +189,7 @@ def start_tests() -> dict[str, subprocess.Popen[bytes]]:
 
 
 class Crowd:
-    """Workers in both languages, which prefer different nodes."""
+    """A group of Python and JavaScript workers that prefer different nodes."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
@@ -197,7 +197,7 @@ class Crowd:
         pathlib.Path("work.mjs").write_text(JAVASCRIPT)
         cluster.nodes[0].put("test/watched/old", b"1", consistency="all")
         self.watches = {f"watch-{language}": self.start(f"watch-{language}", language, 0) for language in LANGUAGES}
-        wait_until("both watches begin", lambda: all("synced" in lines(name) for name in self.watches), 30)
+        wait_until("both watches are synced", lambda: all("synced" in lines(name) for name in self.watches), 30)
         roles = zip(["add"] * ADDERS + ["swap", "swap", "lock", "lock"], itertools.cycle(LANGUAGES))
         self.workers = {f"{role}-{n}": self.start(role, language, n) for n, (role, language) in enumerate(roles)}
 
@@ -207,14 +207,14 @@ class Crowd:
         return spawn([command, f"work.{extension}", role, str(LIMIT), nodes], f"{role}.log" if "watch" in role else f"{role}-{number}.log")
 
     def progress(self, seconds: float = 0) -> None:
-        """Waits until each role has new results, and at least for this long."""
+        """Waits for at least `seconds`, and until every role has logged new results."""
         before, end = {role: len(lines(role)) for role in ("add", "swap", "lock")}, time.monotonic() + seconds
 
         def has_progress() -> bool:
             raise_failures(self.workers | self.watches)
             return time.monotonic() >= end and all(len(lines(role)) > count + 10 for role, count in before.items())
 
-        wait_until("the clients add, swap and lock", has_progress, 60, every=0.2)
+        wait_until("the add, swap and lock workers make progress", has_progress, 60, every=0.2)
 
     def fault(self, node: Node, is_killed: bool) -> None:
         self.progress()
@@ -224,12 +224,12 @@ class Crowd:
             node.start()
         else:
             node.send(signal.SIGSTOP)
-            self.progress(4)  # Clients retry elsewhere after 3 s. The node then wakes with their first attempts.
+            self.progress(4)  # Clients retry elsewhere after 3 s, so the node resumes with their stale attempts still queued.
             node.send(signal.SIGCONT)
         node.wait_ready(30)
 
     def join(self) -> None:
-        """Adds a node, which ends the watches with `gone`. They are paused, so that they miss a deletion."""
+        """Adds a node, which closes the watches with `gone`. The watchers are paused so that they miss a deletion."""
         first = self.cluster.nodes[0]
         for watch in self.watches.values():
             watch.send_signal(signal.SIGSTOP)
@@ -255,23 +255,26 @@ class Crowd:
         for counter, number in map(str.split, lines("add")):
             numbers[counter].append(int(number))
         sums, total = sorted(numbers.pop("sum")), self.value("sum")
-        check(sums == list(range(1, total + 1)), f"{len(sums):,} additions make {total:,}, and each got its own number")
+        check(sums == list(range(1, total + 1)), f"{len(sums):,} increments add up to {total:,}, and each returned a unique value")
         for counter, passed in numbers.items():
             value, is_last = self.value(f"limited/{counter}"), int(counter) == len(numbers) - 1
             if sorted(passed) != list(range(1, value + 1)) or value > LIMIT or (value < LIMIT and not is_last):
-                raise Failed(f"the limited counter {counter} is {value}, and these additions passed: {sorted(passed)}")
-        check(len(numbers) > 1, f"with max={LIMIT}, exactly {LIMIT} additions passed on each of {len(numbers) - 1} counters")
+                raise Failed(f"the limited counter {counter} is {value}, and these increments succeeded: {sorted(passed)}")
+        check(len(numbers) > 1, f"with max={LIMIT}, exactly {LIMIT} increments succeeded on each of {len(numbers) - 1} counters")
         swaps = self.value("watched/swaps")
-        check(sorted(map(int, lines("swap"))) == list(range(1, swaps + 1)), f"each of {swaps:,} swaps counted once")
-        takes, leaves = lines("lock")[::2], lines("lock")[1::2]
-        check(takes == leaves == sorted(set(takes)), f"the lock had {len(takes):,} holders, one after the other, with ascending fences")
+        check(sorted(map(int, lines("swap"))) == list(range(1, swaps + 1)), f"each of {swaps:,} swaps was applied exactly once")
+        acquired, released = lines("lock")[::2], lines("lock")[1::2]
+        check(
+            acquired == released == sorted(set(acquired)),
+            f"the lock had {len(acquired):,} holders, one at a time, with increasing fencing tokens",
+        )
         for name, watch in self.watches.items():
             wanted = {f"put test/watched/swaps {swaps}", "put test/watched/old 1", "delete test/watched/old"}
             wait_until(f"{name} reports {wanted}", lambda name=name, wanted=wanted: wanted <= set(lines(name)), 45)
             watch.kill()
             values = [int(line.split()[2]) for line in lines(name) if line.startswith("put test/watched/swaps")]
             is_sound = values == sorted(set(values)) and lines(name).count("synced") > 1
-            check(is_sound, f"{name} survived `gone`, and reported ascending values, the last one and a deletion")
+            check(is_sound, f"{name} recovered from `gone` and reported the values in order, including the final value and the deletion")
 
 
 def has_joined(node: Node) -> bool:
@@ -280,7 +283,7 @@ def has_joined(node: Node) -> bool:
 
 
 def crowd(cluster: Cluster, seconds: float) -> None:
-    say(f"{ADDERS} clients add to one key for {seconds:.0f} s, while nodes are killed, paused and joined")
+    say(f"{ADDERS} clients increment one key for {seconds:.0f} s while nodes are killed, paused and added")
     clients, faults = Crowd(cluster), 0
     end = time.monotonic() + seconds
     while faults < 3 or time.monotonic() < end:
@@ -294,7 +297,7 @@ def crowd(cluster: Cluster, seconds: float) -> None:
 
 @contextlib.contextmanager
 def secured(**settings: str) -> Iterator[Cluster]:
-    """A secured cluster, and the variables with which the clients reach it."""
+    """Starts a secured cluster and sets the environment variables that clients need to reach it."""
     with contextlib.closing(Cluster(rf=3, **settings)) as cluster:
         ca = cluster.start_for_load(is_secured=True)
         pathlib.Path("ca.pem").write_text(run(program(), "ca", "cert", ca))
@@ -305,7 +308,7 @@ def secured(**settings: str) -> Iterator[Cluster]:
 
 @pytest.mark.gate
 def test_packages() -> None:
-    """The examples of docs/clients.md run, and the tests of both packages pass."""
+    """The examples in docs/clients.md run, and the tests of both packages pass."""
     with Cluster(rf=3, REQUEST_TIMEOUT="10s") as cluster:
         run_examples(cluster, is_secured=False)
     with secured(REQUEST_TIMEOUT="10s") as cluster:
@@ -314,10 +317,10 @@ def test_packages() -> None:
 
 
 def test_killed_node() -> None:
-    """The tests of both packages pass, although the node that they prefer is killed while they hold a lock."""
+    """Both packages pass their tests even if their preferred node is killed while they hold a lock."""
     with secured() as cluster:
         first, tests = cluster.nodes[0], start_tests()
-        wait_until("a test has a lock", lambda: b'"value":"locked"' in first.ask("GET", "/kv?prefix=test%2F&values=true").body
+        wait_until("a test holds a lock", lambda: b'"value":"locked"' in first.ask("GET", "/kv?prefix=test%2F&values=true").body
                    or any(test.poll() is not None for test in tests.values()), 60)
         first.kill()
         finish(tests, 300)
@@ -330,6 +333,6 @@ def test_routes() -> None:
 
 
 def test_crowd(options: argparse.Namespace) -> None:
-    """Clients of both languages add, swap, lock and watch, while nodes are killed, paused and joined."""
+    """Clients in both languages increment, swap, lock and watch keys while nodes are killed, paused and added."""
     with secured() as cluster:
         crowd(cluster, 20 if options.ci else 600)

@@ -1,4 +1,4 @@
-"""The same scenarios for all three clients with their defaults, mostly with a bad link between client and node."""
+"""Runs the same scenarios with all three clients at their default settings, mostly over an unreliable link."""
 
 import argparse
 import contextlib
@@ -48,7 +48,7 @@ def behind_link(project: Project, kind: str, cluster: Cluster, **variables: str)
 
 def random_program(project: Project, kind: str, cluster: Cluster, seed: int, steps: int) -> str | None:
     """Returns the history if a result contradicts the model."""
-    draw = random.Random(seed)
+    rng = random.Random(seed)
     models = {f"{kind}/{seed}/{n}": Model() for n in range(2)}
     history: list[str] = []
     with behind_link(project, kind, cluster) as (client, link):
@@ -65,28 +65,28 @@ def random_program(project: Project, kind: str, cluster: Cluster, seed: int, ste
             return models[key].allows((name, value), result)
 
         for step in range(1, steps + 1):
-            link.fates = draw.choices(FATES, k=draw.choice([0, 0, 0, 0, 0, 1, 1, 1, 2, 5]))
-            is_right = agrees(draw.choice([*CALLS, "get"]), draw.choice(list(models)), step)
+            link.fates = rng.choices(FATES, k=rng.choice([0, 0, 0, 0, 0, 1, 1, 1, 2, 5]))
+            is_right = agrees(rng.choice([*CALLS, "get"]), rng.choice(list(models)), step)
             link.fates = []
-            if draw.random() < 0.4 or step == steps:
+            if rng.random() < 0.4 or step == steps:
                 link.deliver_held()
             if not (is_right and all(agrees("get", key) for key in models)):
                 return "\n".join(history)
     raised_calls = sum(" raised " in line for line in history)
-    check(raised_calls < steps / 2, f"{kind}, seed {seed}: {len(history)} calls agree with the model; {raised_calls} raised")
+    check(raised_calls < steps / 2, f"{kind}, seed {seed}: {len(history)} calls agree with the model; {raised_calls} raised an error")
     return None
 
 
 def overlapping_program(project: Project, kind: str, cluster: Cluster, seed: int, steps: int) -> str | None:
     """Starts writes while earlier ones are held back. Returns the history unless they take effect in call order."""
-    draw = random.Random(seed)
+    rng = random.Random(seed)
     with behind_link(project, kind, cluster) as (client, link):
         client("put", kind, 0)  # The client learns the cluster's time.
         for step in range(0, steps, 7):
             key = f"{kind}/{seed}/overlap/{step}"
-            calls = [("put", 1), *((draw.choice(CALLS), 10 ** n) for n in range(1, 7))]
-            # The first put loses an attempt, which holds the key. The next write is slow, and a later one may fail.
-            fates = [Fate("held", "reset"), Fate(), Fate("delayed"), *draw.sample([draw.choice(FATES), Fate(), Fate()], 3)]
+            calls = [("put", 1), *((rng.choice(CALLS), 10 ** n) for n in range(1, 7))]
+            # The first put loses an attempt, which blocks later writes to the key. The next write is slow, and a later one may fail.
+            fates = [Fate("held", "reset"), Fate(), Fate("delayed"), *rng.sample([rng.choice(FATES), Fate(), Fate()], 3)]
 
             link.fates = list(fates)
             replies = client("overlap", key, calls)
@@ -106,7 +106,7 @@ def overlapping_program(project: Project, kind: str, cluster: Cluster, seed: int
 
 @pytest.mark.parametrize("copies", [pytest.param(2, marks=pytest.mark.gate), 3])
 def test_model(project: Project, options: argparse.Namespace, copies: int) -> None:
-    """Random programs agree with a model, while the link drops, delays, resets and delivers late."""
+    """Random call sequences match a model while the link drops requests, delays them and resets connections."""
     seeds, steps = ([options.seed], 20) if options.ci else (range(options.seed, options.seed + 4), 80)
     with Cluster(rf=copies) as cluster, ThreadPoolExecutor(12) as pool:
         runs = itertools.product((random_program, overlapping_program), KINDS, seeds)
@@ -115,21 +115,21 @@ def test_model(project: Project, options: argparse.Namespace, copies: int) -> No
 
 
 def test_model_can_fail(tmp_path: pathlib.Path) -> None:
-    """The program of the gate exposes each client of 0.4.0, which lets late attempts undo writes."""
+    """The gate's random program catches a bug in every 0.4.0 client: a delayed attempt can undo a later write."""
     project = Project(tmp_path, Release("0.4.0", tmp_path).clients())
     with Cluster() as cluster:
         assert all(with_each(lambda kind: random_program(project, kind, cluster, 1, 20)))
 
 
 def test_overlap_can_fail(tmp_path: pathlib.Path) -> None:
-    """The overlapping program exposes each client of 0.5.0, which releases all held writes at once."""
+    """The overlapping program catches a bug in every 0.5.0 client: all held writes are released at once."""
     project = Project(tmp_path, Release("0.5.0", tmp_path).clients())
     with Cluster() as cluster:
         assert all(with_each(lambda kind: overlapping_program(project, kind, cluster, 1, 20)))
 
 
 def test_wrong_clock(project: Project) -> None:
-    """Even the first write of a client whose clock is an hour off cannot come back."""
+    """A delayed write cannot resurrect a deleted key, even if it is the first write of a client whose clock is an hour off."""
     def scenario(kind: str) -> None:
         for ahead, fates in itertools.product(("3600", "-3600"), ([LATE[1]], [Fate(), LATE[1]])):
             with behind_link(project, kind, cluster, CLOCK_AHEAD=ahead) as (client, link):
@@ -146,7 +146,7 @@ def test_wrong_clock(project: Project) -> None:
 
 @pytest.mark.parametrize("scheme", ["http", "https"])
 def test_packet_loss(project: Project, scheme: str) -> None:
-    """An abandoned request leaves nothing for TCP to retransmit. Nodes of 0.4.0 show it, as they ignore deadlines."""
+    """An abandoned request leaves nothing for TCP to retransmit. Uses 0.4.0 nodes because they ignore deadlines."""
     cluster = Cluster(executable=Release("0.4.0", project.folder).program)
     with Network() as network, contextlib.closing(cluster):
         ca = cluster.start_for_load(is_secured=scheme == "https")
@@ -169,7 +169,7 @@ def test_dead_connections(project: Project) -> None:
     """The next call succeeds after all pooled connections have died silently."""
     def scenario(kind: str) -> None:
         with behind_link(project, kind, cluster) as (client, link):
-            for _ in range(3):  # Routes lead the later rounds to all nodes.
+            for _ in range(3):  # Once the client has learned the routes, it connects to every node.
                 client("burst", kind, 30)
             link.dead_before = time.monotonic()
             assert [client("get", f"{kind}{n}") for n in range(30)] == [1] * 30
@@ -183,19 +183,19 @@ def test_burst(project: Project) -> None:
     with Cluster() as cluster, ThreadPoolExecutor() as pool:
         for kind in KINDS:
             with project.client(kind, urls(cluster)) as client:
-                burst, most = pool.submit(client, "burst", kind, 10_000), 0
+                burst, peak_files = pool.submit(client, "burst", kind, 10_000), 0
                 while not wait([burst], 0.05).done:
-                    most = max(most, len(os.listdir(f"/proc/{client.process.pid}/fd")))
-                check(burst.result() == 10_000 and most < 3 * 128 + 30, f"{kind}: at most {most} open files")
+                    peak_files = max(peak_files, len(os.listdir(f"/proc/{client.process.pid}/fd")))
+                check(burst.result() == 10_000 and peak_files < 3 * 128 + 30, f"{kind}: at most {peak_files} open files")
 
 
 def test_long_outage(project: Project) -> None:
-    """With two copies and a node that has long been dead, a counter fails at once with advice."""
+    """With two replicas and one of them down for a while, an increment fails immediately and suggests a fix."""
     with Cluster() as cluster:
         first, second, third = cluster.nodes
         key = next(key for key in map(str, range(99)) if "n3" in first.put(key, b"0").json()["replicas"])
         third.kill()
-        wait_until("the outage is long", lambda: all(
+        wait_until("both nodes report that n3 has been down for over 4 s", lambda: all(
             node.ask("PATCH", f"/kv/{key}?add=1").json().get("down_for_ms", 0) > 4000 for node in (first, second)), 60)
         for kind in KINDS:
             with behind_link(project, kind, cluster) as (client, link):
@@ -203,11 +203,11 @@ def test_long_outage(project: Project) -> None:
                 link.fates, begin = [Fate()] * 100, time.monotonic()
                 assert "replication-factor 3" in pytest.raises(Raised, client, "add", key, 1).value.error
                 assert 100 - len(link.fates) <= 4
-                aim((took := time.monotonic() - begin) < 0.5, f"{kind}: the error came after {took:.2f} s")
+                aim((took := time.monotonic() - begin) < 0.5, f"{kind}: the error arrived after {took:.2f} s")
 
 
 def test_leaders(project: Project, options: argparse.Namespace) -> None:
-    """In 20 restarts by SIGTERM, the work of two leaders never overlaps."""
+    """Two leaders never work at the same time during 20 restarts with SIGTERM."""
     def scenario(kind: str) -> None:
         journal = project.folder / f"{kind}.journal"
         journal.touch()
@@ -219,9 +219,9 @@ def test_leaders(project: Project, options: argparse.Namespace) -> None:
                 if restart:
                     workers[-2].process.terminate()
                     workers[-2].process.wait(30)
-                wait_until("the standby leads", lambda: str(workers[-1].process.pid) in journal.read_text().split(), 30)
+                wait_until("the standby becomes the leader", lambda: str(workers[-1].process.pid) in journal.read_text().split(), 30)
         terms = [int(pid) for pid, _ in itertools.groupby(journal.read_text().split())]
         assert terms == [worker.process.pid for worker in workers]
-        note(f"{kind}: {len(terms)} terms without overlap")
+        note(f"{kind}: {len(terms)} leadership terms without overlap")
 
     with_each(scenario)

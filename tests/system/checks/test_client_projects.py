@@ -1,4 +1,4 @@
-"""Web projects with a module-level client, and the packages with earlier releases."""
+"""Tests web projects that use a module-level client, and the client packages' compatibility with earlier releases."""
 
 import os
 import pathlib
@@ -161,8 +161,8 @@ def test_isolation(tmp_path: pathlib.Path, framework: str) -> None:
         python = python_app(tmp_path, "pytest==9.2.0", "flask==3.1.2" if framework == "flask" else "django==5.2.20")
         pathlib.Path("test_app.py").write_text(FLASK_TEST if framework == "flask" else DJANGO_TEST)
         command, expected = [python, "-m", "pytest", "test_app.py"], ["FAILED test_app.py::test_dead", "1 failed, 1 passed in"]
-    with Cluster() as own:
-        node = own.nodes[0]
+    with Cluster() as developer_cluster:
+        node = developer_cluster.nodes[0]
         assert node.put("django/mine", b"precious").ok
         before = node.ask("GET", "/kv").json()["items"]
         done = subprocess.run(command, env={**os.environ, "A3_HOST": node.url}, capture_output=True, text=True, timeout=120, check=False)
@@ -174,8 +174,8 @@ def run_beside_real_data(files: dict[str, str], *command: str) -> None:
     for name, text in files.items():
         pathlib.Path(name).write_text(text)
 
-    with Cluster(1, rf=1) as own:
-        node = own.nodes[0]
+    with Cluster(1, rf=1) as developer_cluster:
+        node = developer_cluster.nodes[0]
         assert node.put("shop/mine", b"precious").ok
         run(*command, env={**os.environ, "A3_HOST": node.url}, timeout=300)
         check(node.ask("GET", "/kv/shop/mine").ok, "the developer's key is untouched")
@@ -195,7 +195,7 @@ def test_reset_modules(tmp_path: pathlib.Path) -> None:
 
 
 def test_session_fixture(tmp_path: pathlib.Path) -> None:
-    """The fixture of docs/testing.md covers other wide fixtures. A client logs its switch, and gives advice that is safe in tests."""
+    """The fixture in docs/testing.md also isolates other session fixtures. The client logs the switch and gives test-safe advice."""
     page = pathlib.Path(ROOT, "docs", "testing.md").read_text()
     fixture = re.findall(r"`conftest.py`.*?```python\n(.*?)```", page, re.DOTALL)[0]
     python = python_app(tmp_path, "pytest==9.2.0")
@@ -203,17 +203,17 @@ def test_session_fixture(tmp_path: pathlib.Path) -> None:
 
 
 def test_logins(tmp_path: pathlib.Path) -> None:
-    """In Chromium, the page after a login's redirect knows the user."""
+    """In Chromium, the user is already logged in on the page that the login redirects to."""
     node_app(tmp_path, *EXPRESS)
     command = [program(), "dev", "--rf", "2", "--", "node", "-e", LOGIN]
     with subprocess.Popen(command, stdout=subprocess.PIPE) as server, browsing() as browser:
         try:
             assert server.stdout
-            port, page, known = int(server.stdout.readline()), browser.page(), 0
+            port, page, logged_in = int(server.stdout.readline()), browser.page(), 0
             for user in map(str, range(300)):
                 page.context.clear_cookies()
-                known += page.goto(f"http://127.0.0.1:{port}/login/{user}").text() == user
-            check(known == 300, f"{known} of 300 logins succeed")
+                logged_in += page.goto(f"http://127.0.0.1:{port}/login/{user}").text() == user
+            check(logged_in == 300, f"{logged_in} of 300 logins succeed")
         finally:
             server.terminate()
 
@@ -221,7 +221,7 @@ def test_logins(tmp_path: pathlib.Path) -> None:
 @pytest.mark.parametrize("older", ["clients", "server"])
 @pytest.mark.parametrize("version", since("0.4.0"))
 def test_previous_release(tmp_path: pathlib.Path, version: str, older: str) -> None:
-    """The clients of a release pass their tests with this server, and these clients with the server of that release."""
+    """Released clients pass their tests against the current server, and current clients pass against the released server."""
     release = Release(version, tmp_path)
     clients, server = (release.clients(), program()) if older == "clients" else (CLIENTS, release.program)
     os.environ["A3_BINARY"] = server

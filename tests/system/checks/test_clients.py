@@ -1,7 +1,7 @@
-"""Clients and proxies of other makers: watches that are cut, and conditions behind a proxy that compresses.
+"""Third-party clients and proxies: interrupted watches, and conditional requests through a compressing proxy.
 
-`eventsource` (npm) and `sseclient-py` (PyPI) follow a watch through a line that is cut again and again. nginx (Debian) stands
-before a node and compresses. All of it on loopback.
+`eventsource` (npm) and `sseclient-py` (PyPI) follow a watch over a connection that is cut repeatedly. nginx (Debian) runs
+in front of a node and compresses its responses. Everything runs on loopback.
 """
 
 import argparse
@@ -35,7 +35,7 @@ for (const name of ["put", "delete", "expire"]) {
 }
 """
 
-# This client treats every event as a change, like programs that only know events with a key.
+# This client treats every event as a change, like programs that expect every event to have a key.
 SSECLIENT = """
 import json, sys, time
 import requests, sseclient
@@ -52,12 +52,12 @@ while True:
         time.sleep(0.1)
 """
 
-# A whole event. The header `x-request-id: ` ends like its field `id: ` and comes earlier.
+# Matches a complete event. Searching for `id: ` alone would also match the `x-request-id: ` header, which arrives earlier.
 EVENT_WITH_CURSOR = re.compile(rb"\nid: [^\n]+\n\n")
 
 
 class Line:
-    """A port of loopback that leads to a node, until it is cut."""
+    """A TCP proxy in front of a node, whose connections can be cut on demand."""
 
     def __init__(self, node: Node) -> None:
         self.node, self.lock = node, threading.Lock()
@@ -81,14 +81,14 @@ class Line:
                 threading.Thread(target=self.pump, args=(*ends, client), daemon=True).start()
 
     def pump(self, source: socket.socket, target: socket.socket, client: socket.socket) -> None:
-        passed = b""
+        forwarded = b""
         try:
-            while piece := source.recv(65_536):
-                target.sendall(piece)
+            while chunk := source.recv(65_536):
+                target.sendall(chunk)
                 if source is client:
                     continue
-                passed += piece
-                if EVENT_WITH_CURSOR.search(passed):
+                forwarded += chunk
+                if EVENT_WITH_CURSOR.search(forwarded):
                     with self.lock:
                         if client in self.open:
                             self.open[client] = True
@@ -115,7 +115,7 @@ class Line:
 
 
 def watches(cluster: Cluster, cuts: int) -> None:
-    say(f"Watches, cut {cuts} times")
+    say(f"Watches that are interrupted {cuts} times")
     home = npm_with("eventsource", "eventsource@3")
     program = os.path.join(home, "follow.mjs")
     with open(program, "w") as file:
@@ -128,16 +128,16 @@ def watches(cluster: Cluster, cuts: int) -> None:
         spawn([*command, f"{lines[name].url}/watch?prefix=cut"], os.path.join(cluster.folder, name))
     wanted = [f"cut/{n}" for n in range(cuts)]
     for key in wanted:
-        wait_until("both have a cursor", lambda: all(line.has_cursor() for line in lines.values()), 30)
+        wait_until("both clients have received a cursor", lambda: all(line.has_cursor() for line in lines.values()), 30)
         for line in lines.values():
             line.cut()
         check_put(cluster.nodes[1].put(key, b"v"))
     for name in followers:
         log = pathlib.Path(cluster.folder, name)
         try:
-            wait_until("it has all", lambda log=log: not missed(wanted, log), 30)
+            wait_until("the client has received every change", lambda log=log: not missed(wanted, log), 30)
         finally:
-            check(not missed(wanted, log), f"{name} misses nothing {missed(wanted, log) or ''}".rstrip())
+            check(not missed(wanted, log), f"{name} misses no changes {missed(wanted, log) or ''}".rstrip())
 
 
 def missed(wanted: list[str], log: pathlib.Path) -> list[str]:
@@ -150,7 +150,7 @@ def check_put(answer: Answer) -> None:
 
 
 def compressed(cluster: Cluster) -> None:
-    say("Conditions behind nginx, which compresses")
+    say("Conditional requests through nginx with compression")
     key = "behind/nginx"
     proxy = Client(nginx.before(cluster, cluster.nodes[0]))
     text = {"Content-Type": "text/plain"}
@@ -160,13 +160,13 @@ def compressed(cluster: Cluster) -> None:
         tag = read.headers["ETag"]
         if not (read.headers["Content-Encoding"] == "gzip" and tag.startswith("W/")):
             check(False, f"nginx compresses and weakens the ETag: {tag}")
-        known = proxy.ask("GET", path_of(key), headers={"Accept-Encoding": "gzip", "If-None-Match": tag}).status
-        wrote = proxy.ask("PUT", path_of(key), str(n).encode() * 1000, {**text, "If-Match": tag})
-        late = proxy.ask("PUT", path_of(key), b"late", {**text, "If-Match": tag}).status
-        if (known, wrote.status, late) != (304, 200, 412):
-            check(False, f"{tag}: read {known}, write {wrote}, the same again {late}")
+        read_status = proxy.ask("GET", path_of(key), headers={"Accept-Encoding": "gzip", "If-None-Match": tag}).status
+        write = proxy.ask("PUT", path_of(key), str(n).encode() * 1000, {**text, "If-Match": tag})
+        stale_status = proxy.ask("PUT", path_of(key), b"late", {**text, "If-Match": tag}).status
+        if (read_status, write.status, stale_status) != (304, 200, 412):
+            check(False, f"{tag}: read {read_status}, write {write}, repeated write {stale_status}")
     check(gzip.decompress(proxy.ask("GET", path_of(key), headers={"Accept-Encoding": "gzip"}).body) == b"5" * 1000,
-          f"5 of 5 writes under an ETag such as {tag}; each under an old one is refused")
+          f"all 5 writes with a weak ETag such as {tag} succeed, and every write with a stale ETag is rejected")
 
 
 def test_clients(options: argparse.Namespace) -> None:

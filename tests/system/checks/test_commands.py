@@ -1,4 +1,4 @@
-"""The commands through nginx (Debian), which serves a node below a path."""
+"""Runs CLI commands through nginx (Debian), which serves a node under a path prefix."""
 
 import json
 import os
@@ -9,7 +9,7 @@ from cluster import Cluster, check, free_ports, note, program, run, say, wait_un
 
 # A proxy that normalizes paths would change this key.
 KEY = "a//b/../c%2F ?"
-# Below /told, the node learns its path, and puts it before `Location` and `Link`.
+# Under /told, nginx passes the prefix to the node, which prepends it to the `Location` and `Link` headers.
 SERVER = """
 map $request_uri $rest {{ ~^/[^/]+(/.*)$ $1; }}
 server {{
@@ -29,7 +29,7 @@ def commands(cluster: Cluster, url: str, weight: int) -> None:
         return str(run(program(), *arguments, env=environment, cwd=cluster.folder))
 
     a3("put", KEY, "1", "--trace")
-    check(cluster.nodes[1].get(KEY).body == b"1" and a3("get", KEY) == "1", f"the key {KEY!r} arrives as it is")
+    check(cluster.nodes[1].get(KEY).body == b"1" and a3("get", KEY) == "1", f"the key {KEY!r} arrives unchanged")
     with subprocess.Popen([program(), "watch", "w", "--limit", "1"], env=environment, stdout=subprocess.DEVNULL) as watch:
         try:
             wait_until("the watch prints a change", lambda: a3("put", "w", "1") and watch.poll() == 0, 20)
@@ -43,8 +43,8 @@ def commands(cluster: Cluster, url: str, weight: int) -> None:
         a3(*line.split())
         note(f"a3 {line}")
     members = json.loads(a3("status", "-o", "json"))["members"]
-    check(all(member["facts"]["ready"] is None for member in members), "a3 status asks only the proxy")
-    check(a3("smoke").count(" is up") == 1, "a3 smoke asks only the proxy")
+    check(all(member["facts"]["ready"] is None for member in members), "a3 status contacts only the proxy")
+    check(a3("smoke").count(" is up") == 1, "a3 smoke contacts only the proxy")
     for operation in ("mix", "cas"):
         printed = a3(*f"bench --op {operation} --load --keys 20 --connections 2 --warmup 0 --seconds 0.5 -o json".split())
         # The first line reports the keys that were loaded.
@@ -62,4 +62,7 @@ def test_commands() -> None:
         commands(cluster, f"{proxy}/told", 1)
         node.kill()
         lost = subprocess.run([program(), "put", "k", "v", "--host", f"{proxy}/a3"], check=False, capture_output=True, text=True)
-        check(lost.returncode == 69 and "outcome: unknown" in lost.stderr, f"without the node: {lost.stderr}")
+        check(
+            lost.returncode == 69 and "outcome: unknown" in lost.stderr,
+            f"with the node down, the outcome is reported as unknown: {lost.stderr}",
+        )

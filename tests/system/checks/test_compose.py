@@ -1,4 +1,4 @@
-"""The image and compose.yaml, with the commands of docs/operations/install.md. The steps are in compose.sh."""
+"""Tests the Docker image and compose.yaml with the commands in docs/operations/install.md. The steps are in compose.sh."""
 
 import pathlib
 import subprocess
@@ -11,5 +11,5 @@ from cluster import Skipped
 def test_compose() -> None:
     code = subprocess.call([pathlib.Path(__file__).with_name("compose.sh")], stdin=subprocess.DEVNULL)
     if code == 77:
-        raise Skipped("the image of Grafana cannot be pulled. All other steps have passed")
+        raise Skipped("the Grafana image cannot be pulled; all other steps passed")
     assert code == 0

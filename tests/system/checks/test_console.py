@@ -1,4 +1,4 @@
-"""The console in a headless Chromium, at node 1 of three: its views, its keys, a node that dies and comes back.
+"""Tests the console of a three-node cluster in headless Chromium: the views, key editing, and a node failure and recovery.
 
 Installs Debian's chromium and axe-core (npm). Leaves screenshots under target/scripts/: light, dark, and
 360 pixels wide.
@@ -17,14 +17,14 @@ from browser import Browser, browsing, check_accessible, screenshot
 from cluster import Cluster, Node, check, note, say, wait_until
 from load import Load
 
-# Types of Playwright.
+# Playwright types.
 Page: TypeAlias = Any
 Locator: TypeAlias = Any
 
 VIEWS = ("cluster", "keys", "healing", "events")
 # The number of seconds within which the console must show a dead node.
 DEAD_WITHIN = 60
-# The keys of a large folder.
+# The number of keys in the large folder.
 FOLDER = 100_000
 # A key or value that must never run as a script, or become part of the page.
 HOSTILE = "<script>window.hurt = 1</script><img src=x onerror='window.hurt = 2'>"
@@ -56,7 +56,7 @@ def state_of(page: Page, node: Node) -> str | None:
 
 
 def answer(page: Page, action: Callable[[], None]) -> str:
-    """Presses, and returns the answer's words once there is a new one."""
+    """Performs an action, waits for a new result to appear, and returns its text."""
     page.evaluate("document.querySelector('#result > *')?.setAttribute('data-old', '')")
     action()
     page.locator("#result > .result:not([data-old])").wait_for()
@@ -64,12 +64,12 @@ def answer(page: Page, action: Callable[[], None]) -> str:
 
 
 def press(page: Page, name: str) -> str:
-    """Presses a button beside the record or the form, and returns the answer."""
+    """Clicks a button in the record or the form, and returns the text of the result."""
     return answer(page, page.locator("#result, #form").get_by_role("button", name=name, exact=True).click)
 
 
 def find(page: Page, beginning: str) -> None:
-    """Types the beginning of a key, and waits for the list."""
+    """Types a key prefix and waits for the listing."""
     with page.expect_response(lambda response: "/kv?" in response.url):
         page.locator("#find").fill(beginning)
 
@@ -85,7 +85,7 @@ def row(page: Page, name: str) -> Locator:
 
 
 def put(page: Page, key: str, value: str, condition: str = "", ttl: str = "", kind: str = "text/plain; charset=utf-8") -> str:
-    """Stores a value with the form behind "New key"."""
+    """Stores a value using the "New key" form."""
     page.get_by_role("button", name="New key").click()
     page.locator("#key").fill(key)
     page.locator("#value").fill(value)
@@ -114,21 +114,21 @@ def keys(page: Page, cluster: Cluster) -> None:
     say("Keys")
     go(page, "keys")
     key = "from/the console"
-    said = put(page, key, '{"b":[1,2]}', kind="application/json")
-    check("stored" in said and "ON DISK AT" in said.upper(), "the form shows the receipt of a new key")
+    result = put(page, key, '{"b":[1,2]}', kind="application/json")
+    check("stored" in result and "ON DISK AT" in result.upper(), "the form shows the receipt of a new key")
     check(all(node.get(key).body == b'{"b":[1,2]}' for node in cluster.nodes), "every node reads what was stored")
-    said = press(page, "Show the record")
-    check(said.count("this version") == 2, "a record shows the copy of each home replica")
-    check(shown_value(page, "Text") == '{"b":[1,2]}', "the value as text")
-    check(shown_value(page, "JSON") == '{\n  "b": [\n    1,\n    2\n  ]\n}', "the value as JSON")
-    check(shown_value(page, "Hex").startswith("000000  7b 22 62 22"), "the value in hexadecimal")
+    result = press(page, "Show the record")
+    check(result.count("this version") == 2, "the record view shows the copy on each home replica")
+    check(shown_value(page, "Text") == '{"b":[1,2]}', "the value can be viewed as text")
+    check(shown_value(page, "JSON") == '{\n  "b": [\n    1,\n    2\n  ]\n}', "the value can be viewed as JSON")
+    check(shown_value(page, "Hex").startswith("000000  7b 22 62 22"), "the value can be viewed in hexadecimal")
     cluster.nodes[0].put("digits", b'{"id":1161888007138312193, "text":"a, {b}"}')
     get(page, "digits")
-    check(shown_value(page, "JSON") == '{\n  "id": 1161888007138312193,\n  "text": "a, {b}"\n}', "JSON keeps all digits")
+    check(shown_value(page, "JSON") == '{\n  "id": 1161888007138312193,\n  "text": "a, {b}"\n}', "the JSON view preserves large integers")
     cluster.nodes[0].put("bytes", bytes(range(256)))
     get(page, "bytes")
-    check(page.locator("pre.value").text_content().count("\n") == 15, "a value that is no text is shown as bytes")
-    check(page.get_by_role("button", name="Edit", exact=True).is_disabled(), "and cannot be edited as text")
+    check(page.locator("pre.value").text_content().count("\n") == 15, "a binary value is shown as a hex dump")
+    check(page.get_by_role("button", name="Edit", exact=True).is_disabled(), "a binary value cannot be edited as text")
     live(page, cluster.nodes[1])
     addresses(page)
     hostile(page)
@@ -149,67 +149,73 @@ def live(page: Page, other: Node) -> None:
     answer(page, row(page, "b").get_by_role("button").click)
     other.put("live/c", b"new")
     row(page, "c").wait_for()
-    check(not page.locator(".outdated").count(), "the list shows the new key of another client")
+    check(not page.locator(".outdated").count(), "the list shows a key that another client has added")
     other.ask("DELETE", "/kv/live/a")
     other.put("live/b", b"newer")
     row(page, "b").filter(has_text="5 B").wait_for()
     row(page, "a").wait_for(state="detached")
-    check(page.evaluate("document.activeElement.textContent") == "b", "it follows changes and deletions, and the focus stays")
+    check(page.evaluate("document.activeElement.textContent") == "b", "the list reflects updates and deletions without losing focus")
     check("newer" in press(page, "Read it again"), "the open record is marked as changed")
 
 
-# What people type after `#keys/`, and the key that it names.
+# Maps what a user types after `#keys/` to the key that it refers to.
 ADDRESSES = {"a/b": "a/b", "a%2Fb": "a/b", "a%20b": "a b", "a b": "a b", "100%": "100%", "100%25": "100%", "é?#&+": "é?#&+", "..": ".."}
 
 
 def addresses(page: Page) -> None:
-    """Every key has one name, and every name leads back to its key."""
-    named = page.evaluate("""addresses => import('/console/names.js').then(names =>
+    """Typed URLs resolve to the right keys, and a key survives being encoded in a URL."""
+    resolved = page.evaluate("""addresses => import('/console/names.js').then(names =>
         addresses.map(address => names.member(names.nameIn(address)).key))""", list(ADDRESSES))
-    check(named == list(ADDRESSES.values()), f"{len(named)} typed addresses lead to their keys {named}")
+    check(resolved == list(ADDRESSES.values()), f"{len(resolved)} typed URLs resolve to their keys {resolved}")
     binary = page.evaluate("""() => import('/console/names.js').then(names => {
         const key = btoa(String.fromCharCode(...Array(256).keys()));
         const name = names.nameOf('', key);
         return [names.nameIn(name) === name, names.member(name).key_base64 === key];
     })""")
-    check(binary == [True, True], "and so does the name of a key that has every byte")
+    check(binary == [True, True], "a key that contains every byte value survives encoding and decoding")
 
 
 def hostile(page: Page) -> None:
-    """Text of users must stay text, wherever it is shown."""
+    """User-supplied text is never interpreted as markup, wherever it is shown."""
     key = f"<b>{HOSTILE}</b>"
     put(page, key, HOSTILE, kind="text/html")
     get(page, key)
-    check(page.locator("pre.value").text_content() == HOSTILE, "a value of markup is shown as text")
+    check(page.locator("pre.value").text_content() == HOSTILE, "a value that contains markup is shown as text")
     find(page, "<b>")
     page.get_by_role("button", name="Delete all of these").click()
     page.locator(".question", has_text="deleted permanently").wait_for()
     page.get_by_role("button", name="Cancel", exact=True).last.click()
-    made = page.evaluate("[window.hurt, document.querySelectorAll('main script, main img, main b:not([aria-hidden])').length]")
-    check(made == [None, 0], f"nothing of it ran or became a part of the page {made}")
+    side_effects = page.evaluate("[window.hurt, document.querySelectorAll('main script, main img, main b:not([aria-hidden])').length]")
+    check(side_effects == [None, 0], f"the markup was neither executed nor inserted into the page {side_effects}")
 
 
 def conditions(page: Page, cluster: Cluster) -> None:
     key = "once"
-    check("stored" in put(page, key, "first", condition="absent"), "a new key is stored if there is no value")
-    said = put(page, key, "second", condition="absent")
-    check("precondition failed" in said and "Nothing was written" in said, "the same again is refused, and nothing is written")
-    check(page.locator("#value").input_value() == "second", "what was typed is still there")
+    check("stored" in put(page, key, "first", condition="absent"), "a put with 'if absent' stores a new key")
+    result = put(page, key, "second", condition="absent")
+    check(
+        "precondition failed" in result and "Nothing was written" in result,
+        "a second put with 'if absent' is rejected and writes nothing",
+    )
+    check(page.locator("#value").input_value() == "second", "the form keeps the user's input")
     get(page, key)
     edit(page, "dropped")
     answer(page, page.locator("#form").get_by_role("button", name="Cancel", exact=True).click)
-    check(page.locator("pre.value").text_content() == "first", "an edit that is cancelled shows the record again")
+    check(page.locator("pre.value").text_content() == "first", "canceling an edit shows the record again")
     edit(page, "mine")
     cluster.nodes[1].put(key, b"theirs")
-    said = press(page, "Store")
-    check("precondition failed" in said and cluster.nodes[1].get(key).body == b"theirs", "an edit loses no write of another client")
-    said = press(page, "Show the current value")
+    result = press(page, "Store")
+    check(
+        "precondition failed" in result and cluster.nodes[1].get(key).body == b"theirs",
+        "an edit does not overwrite another client's write",
+    )
+    result = press(page, "Show the current value")
     check(page.locator("pre.value").text_content() == "theirs" and page.locator("#value").input_value() == "mine", "both values are shown")
     check("stored" in press(page, "Store") and cluster.nodes[1].get(key).body == b"mine", "the edit can then be stored")
 
 
 def edits(page: Page, cluster: Cluster) -> None:
-    """An edit changes the value alone."""
+    """An edit changes only the value, and preserves its content type, expiry time and line endings."""
     node, key = cluster.nodes[2], "brief"
     check("stored" in put(page, key, "a\nb", ttl="1h", kind="text/csv"), "a value with a time to live is stored")
     before = node.get(key).headers
@@ -217,33 +223,33 @@ def edits(page: Page, cluster: Cluster) -> None:
     edit(page, "c\nd")
     press(page, "Store")
     after = node.get(key)
-    moved = [datetime.datetime.fromisoformat(of["A3-Expires-At"]) for of in (before, after.headers)]
+    expiries = [datetime.datetime.fromisoformat(headers["A3-Expires-At"]) for headers in (before, after.headers)]
     check(after.body == b"c\nd" and after.headers["Content-Type"] == "text/csv", "an edited value keeps its type")
-    check(abs((moved[1] - moved[0]).total_seconds()) < 5, f"and its expiry time {[str(time) for time in moved]}")
+    check(abs((expiries[1] - expiries[0]).total_seconds()) < 5, f"an edited value keeps its expiry time {[str(time) for time in expiries]}")
     node.put("lines", b"a\r\nb\r\n", {"Content-Type": "text/plain"})
     get(page, "lines")
     edit(page, "a\nc\n")
     press(page, "Store")
-    check(node.get("lines").body == b"a\r\nc\r\n", "an edited text keeps its line ends")
+    check(node.get("lines").body == b"a\r\nc\r\n", "edited text keeps its line endings")
     node.put("lines", b"a\r\nb\n", {"Content-Type": "text/plain"})
     get(page, "lines")
-    check(page.get_by_role("button", name="Edit", exact=True).is_disabled(), "a text with several kinds of them is not edited")
+    check(page.get_by_role("button", name="Edit", exact=True).is_disabled(), "text with mixed line endings cannot be edited")
 
 
 def dots(page: Page, cluster: Cluster) -> None:
-    """Browsers remove these keys from URLs, even if they are escaped."""
+    """Tests the keys `.` and `..`, which browsers remove from URLs even if they are escaped."""
     for key in (".", ".."):
         put(page, key, f"at {key}")
         get(page, key)
         shown = page.locator("pre.value").text_content()
-        stored = json.dumps({"ops": [{"op": "get", "key": key}]}).encode()
-        result = cluster.nodes[1].ask("POST", "/batch", stored).json()["results"][0]
-        check(shown == f"at {key}" == result["record"]["value"], f"the key {key} is stored and read as itself")
-        check("deleted" in delete(page), f"and {key} is deleted")
+        request = json.dumps({"ops": [{"op": "get", "key": key}]}).encode()
+        result = cluster.nodes[1].ask("POST", "/batch", request).json()["results"][0]
+        check(shown == f"at {key}" == result["record"]["value"], f"the key {key} is stored and read back unchanged")
+        check("deleted" in delete(page), f"the key {key} can be deleted")
 
 
 def folders(page: Page, cluster: Cluster) -> None:
-    """A folder of many keys."""
+    """Browses, searches and deletes keys in a large folder."""
     for begin in range(0, FOLDER, 1000):
         ops = [{"op": "put", "key": f"many/{n:06}", "value": "v", "consistency": "one"} for n in range(begin, begin + 1000)]
         stored = cluster.nodes[begin // 1000 % 3].ask("POST", "/batch?timeout=60s", json.dumps({"ops": ops}).encode(), timeout=60)
@@ -253,35 +259,35 @@ def folders(page: Page, cluster: Cluster) -> None:
     get(page, "nothing here")
     find(page, "")
     row(page, "many/").wait_for()
-    check("folder" in row(page, "many/").inner_text(), "keys with a slash are in folders")
+    check("folder" in row(page, "many/").inner_text(), "keys with a slash are grouped into folders")
     page.get_by_role("button", name="%FFbytes", exact=True).click()
     page.locator("#result code", has_text="bytes").first.wait_for()
-    note("a key that is no text can be opened")
+    note("a binary key can be opened")
     page.get_by_role("button", name="many/", exact=True).click()
     row(page, "000000").wait_for()
     page.get_by_role("button", name="More", exact=True).click()
     row(page, "000150").wait_for()
     cluster.nodes[1].put("many/000150", b"longer")
     row(page, "000150").filter(has_text="6 B").wait_for()
-    note("a second page stays, and is live, too")
+    note("the second page stays visible and also updates live")
     wanted = f"{FOLDER - 1:06}"
     began = time.monotonic()
     find(page, f"many/{wanted[:-1]}")
-    said = answer(page, page.get_by_role("button", name=wanted, exact=True).click)
+    result = answer(page, page.get_by_role("button", name=wanted, exact=True).click)
     took = time.monotonic() - began
-    check(said.count("this version") == 2, f"a key is found among {FOLDER} in {took:.1f} s, with its copies")
-    check("1 B" in row(page, wanted).inner_text(), "the list has its size")
+    check(result.count("this version") == 2, f"a key is found among {FOLDER} in {took:.1f} s, and its replicas are shown")
+    check("1 B" in row(page, wanted).inner_text(), "the list shows the size of the value")
     find(page, "many/0000")
     page.get_by_role("button", name="Delete all of these").click()
     page.get_by_role("button", name="Delete 100 keys").click()
     page.locator(".question", has_text="Deleted 100 keys").wait_for()
-    left = cluster.nodes[1].ask("GET", "/kv?prefix=many%2F&limit=1").json()["items"]
-    check(left[0]["key"] == "many/000100", "after a question, all keys with a common beginning are deleted, and no other")
+    remaining = cluster.nodes[1].ask("GET", "/kv?prefix=many%2F&limit=1").json()["items"]
+    check(remaining[0]["key"] == "many/000100", "after confirmation, exactly the keys with the prefix are deleted")
     page.get_by_role("button", name="Close", exact=True).click()
 
 
 def hidden_tabs(browser: Browser, node: Node) -> None:
-    """Browsers open six connections to a node for all of their tabs."""
+    """Hidden tabs must disconnect, because a browser shares six connections per node among all of its tabs."""
     say("Many tabs")
     first = opened(browser, node)
     pages = [first]
@@ -294,12 +300,12 @@ def hidden_tabs(browser: Browser, node: Node) -> None:
     note(f"{len(pages)} tabs are open, and the last one is live")
     set_hidden(first, False)
     first.locator("#connection", has_text="live").wait_for()
-    note("a tab is live again when it is seen again")
+    note("a tab reconnects when it becomes visible again")
     first.context.close()
 
 
 def behind_nginx(browser: Browser) -> None:
-    """The snapshots of a single node are small, so a proxy that collects them would send them late."""
+    """A single node sends small snapshots, which a buffering proxy would delay."""
     say("Behind nginx")
     with Cluster(count=1, rf=1) as cluster:
         page = browser.page()
@@ -314,14 +320,14 @@ def behind_nginx(browser: Browser) -> None:
 
 
 def set_hidden(page: Page, is_hidden: bool) -> None:
-    """Does what a browser does when its user selects another tab. A headless one shows all of them."""
+    """Simulates switching tabs, because a headless browser treats every tab as visible."""
     page.evaluate("""hidden => {
         Object.defineProperty(document, 'hidden', { value: hidden, configurable: true });
         document.dispatchEvent(new Event('visibilitychange'));
     }""", is_hidden)
 
 
-# --- looking ---------------------------------------------------------------------------------------------------------
+# --- navigation ------------------------------------------------------------------------------------------------------
 
 
 def homes(cluster: Cluster, key: str) -> list[str]:
@@ -333,14 +339,14 @@ def cluster_view(page: Page, cluster: Cluster) -> None:
     say("Cluster")
     for node in cluster.nodes:
         card(page, node).wait_for()
-        wait_until(f"{node.name} serves", lambda node=node: state_of(page, node) == "serving", 60)
+        wait_until(f"{node.name} is shown as serving", lambda node=node: state_of(page, node) == "serving", 60)
     page.locator(".ring path[data-node]").first.wait_for()
     owners = page.evaluate("[...new Set([...document.querySelectorAll('.ring path[data-node]')].map(p => p.dataset.node))].sort()")
-    check(owners == [node.name for node in cluster.nodes], f"a card for each node, and its slots on the ring: {owners}")
+    check(owners == [node.name for node in cluster.nodes], f"every node has a card and owns slots on the ring: {owners}")
     shown = card(page, cluster.nodes[0]).inner_text()
     check(
         all(word in shown for word in ("Ops/s", "p99", "Keys", "Bytes", "Hints waiting", "zone east", "version")),
-        "a card tells all it should",
+        "a node's card shows all expected fields",
     )
     page.get_by_label("Where does a key live?").fill("name")
     page.get_by_role("button", name="Find").click()
@@ -355,59 +361,62 @@ def keyboard(page: Page) -> None:
     for view in (*VIEWS[1:], VIEWS[0]):
         page.keyboard.press("ArrowRight")
         page.locator(f"#view-{view}").wait_for()
-    note("arrow keys go from view to view, and round")
+    note("the arrow keys cycle through the views and wrap around")
     page.locator("svg.ring").press("Home")
     page.keyboard.press("ArrowRight")
     page.keyboard.press("PageUp")
-    told = page.locator("svg.ring").get_attribute("aria-valuetext")
-    check(told and told.startswith("slot 11: n"), f"arrow keys go from slot to slot: {told}")
+    slot_label = page.locator("svg.ring").get_attribute("aria-valuetext")
+    check(slot_label and slot_label.startswith("slot 11: n"), f"the arrow keys move between slots: {slot_label}")
     for view in VIEWS:
         go(page, view)
         wanted = page.evaluate(f"""[...document.querySelectorAll(`{REACHABLE}`)]
             .filter(e => e.tabIndex === 0 && e.checkVisibility()).length""")
         page.locator(".skip").focus()
-        stops, unseen = set(), []
+        stops, without_outline = set(), []
         for _ in range(wanted):
-            at, outlined, what = page.evaluate(f"""() => {{ const e = document.activeElement;
+            index, outlined, html = page.evaluate(f"""() => {{ const e = document.activeElement;
                 return [[...document.querySelectorAll(`{REACHABLE}`)].indexOf(e),
                     e.matches('.skip') || getComputedStyle(e).outlineStyle !== 'none', e.outerHTML.slice(0, 80)]; }}""")
-            stops.add(at)
+            stops.add(index)
             if not outlined:
-                unseen.append(what)
+                without_outline.append(html)
             page.keyboard.press("Tab")
-        check(len(stops) == wanted and not unseen, f"{view}: {len(stops)} of {wanted} stops by Tab, each seen {unseen or ''}".rstrip())
+        check(
+            len(stops) == wanted and not without_outline,
+            f"{view}: Tab visibly focuses {len(stops)} of {wanted} controls {without_outline or ''}".rstrip(),
+        )
 
 
 # --- a node dies -----------------------------------------------------------------------------------------------------
 
 
 def death_and_return(page: Page, cluster: Cluster) -> None:
-    say("A node dies, and comes back")
+    say("Node failure and recovery")
     victim = cluster.nodes[2]
     go(page, "cluster")
     victim.kill()
     began = time.monotonic()
-    wait_until("its card turns", lambda: state_of(page, victim) in ("down", "unreachable"), DEAD_WITHIN)
-    note(f"kill -9: its card turned within {time.monotonic() - began:.1f} s")
+    wait_until("the node's card shows the failure", lambda: state_of(page, victim) in ("down", "unreachable"), DEAD_WITHIN)
+    note(f"after kill -9, the node's card showed the failure within {time.monotonic() - began:.1f} s")
     page.locator(".word", has_text="Degraded").wait_for(timeout=DEAD_WITHIN * 1000)
-    wait_until("it is down", lambda: state_of(page, victim) == "down", 20)
-    check("(1 down)" in page.title(), "the page's title says so, too")
+    wait_until("the node is shown as down", lambda: state_of(page, victim) == "down", 20)
+    check("(1 down)" in page.title(), "the page title reports that one node is down")
     page.get_by_text("Conditional and linearizable writes fail").wait_for()
     hinted = [f"hinted/{n}" for n in range(40)]
-    check(all(cluster.nodes[0].put(key, b"v").ok for key in hinted), "writes go on")
-    wait_until("hints are owed", lambda: int(card(page, victim).locator(".owed").inner_text().split()[-1]) > 0, 15)
+    check(all(cluster.nodes[0].put(key, b"v").ok for key in hinted), "writes still succeed")
+    wait_until("the node's card shows pending hints", lambda: int(card(page, victim).locator(".owed").inner_text().split()[-1]) > 0, 15)
     screenshot(page, "console-cluster-down.png", full_page=True)
     go(page, "keys")
     key = next(key for key in (f"fresh/{n}" for n in range(100)) if victim.name in homes(cluster, key))
-    said = put(page, key, "v", condition="absent")
-    check("unavailable" in said and "Nothing was written" in said, "a condition cannot be met for a key of the dead node")
-    said = press(page, "Store without the condition")
-    check(f"stores it for {victim.name}" in said, "without it, the key is stored, and a hint for the node")
-    check("v" == cluster.nodes[1].get(key).body.decode(), "and another node reads it")
+    result = put(page, key, "v", condition="absent")
+    check("unavailable" in result and "Nothing was written" in result, "a conditional write fails if one of the key's replicas is down")
+    result = press(page, "Store without the condition")
+    check(f"stores it for {victim.name}" in result, "an unconditional write succeeds and leaves a hint for the dead node")
+    check("v" == cluster.nodes[1].get(key).body.decode(), "another node can read the value")
     go(page, "healing")
     page.locator("#view-healing tbody tr", has_text="n3").first.wait_for()
     page.get_by_text("not fully compared").first.wait_for(timeout=20_000)
-    check(page.locator(".map .cell.unknown").count() == 32, "the map says what is not known")
+    check(page.locator(".map .cell.unknown").count() == 32, "the map marks chunks that could not be compared as unknown")
     page.get_by_role("button", name="List the keys that differ").click()
     page.get_by_text("n1–n3 and n2–n3 could not be compared").wait_for()
     check(page.get_by_text("no key differs").count() == 0, "pairs that were not compared do not count as equal")
@@ -415,15 +424,15 @@ def death_and_return(page: Page, cluster: Cluster) -> None:
     screenshot(page, "console-healing-down.png", full_page=True)
     victim.start()
     go(page, "cluster")
-    wait_until("its card turns back", lambda: state_of(page, victim) == "serving", 30)
-    wait_until("no hint is owed", lambda: cluster.nodes[0].hints() == 0, 30)
+    wait_until("the node is shown as serving again", lambda: state_of(page, victim) == "serving", 30)
+    wait_until("all hints are delivered", lambda: cluster.nodes[0].hints() == 0, 30)
     go(page, "events")
-    for told in ("is down", "is up, at"):
-        page.locator(".log li", has_text="n3").filter(has_text=told).first.wait_for()
+    for message in ("is down", "is up, at"):
+        page.locator(".log li", has_text="n3").filter(has_text=message).first.wait_for()
     page.locator(".log li", has_text="hints to n3").first.wait_for(timeout=20_000)
-    note("it is back, its hints are handed over, and the events tell it")
+    note("the event log shows the node's return and the hinted handoff")
     page.get_by_label("membership").uncheck()
-    check(not page.locator(".log li", has_text="is down").first.is_visible(), "events are left out by their kind")
+    check(not page.locator(".log li", has_text="is down").first.is_visible(), "events can be filtered by kind")
     page.get_by_label("membership").check()
 
 
@@ -434,14 +443,14 @@ def healing(page: Page) -> None:
     page.locator(".operations li", has_text="done").first.wait_for(timeout=30_000)
     page.get_by_role("button", name="Repair now").click()
     page.locator(".operations li:nth-child(2)", has_text="done").wait_for(timeout=30_000)
-    check(page.locator(".operations li").count() == 2, "a dry run and a repair, begun from the page, are done")
+    check(page.locator(".operations li").count() == 2, "a dry run and a repair started from the page both finish")
 
     def equal() -> bool:
         page.get_by_role("button", name="Compare now").click()
         return page.get_by_text("all copies are equal").count() == 1
 
     wait_until("all copies are equal", equal, 30, every=0.5)
-    check(page.locator(".map .cell.equal").count() == 48, "the map shows 16 chunks of three pairs, all equal")
+    check(page.locator(".map .cell.equal").count() == 48, "the map shows 16 equal chunks for each of the three pairs of nodes")
     page.get_by_role("button", name="List the keys that differ").click()
     page.get_by_text("no key differs").wait_for(timeout=20_000)
 
@@ -468,19 +477,19 @@ def pictures(browser: Browser, node: Node) -> None:
 
 
 def lost(browser: Browser, cluster: Cluster) -> None:
-    """Its page may complain, as its node is gone."""
+    """Kills the node that serves the page, so errors in the browser's log are expected."""
     page = opened(browser, cluster.nodes[0])
     card(page, cluster.nodes[2]).wait_for()
     cluster.nodes[0].kill()
     page.get_by_text("n1 does not respond").wait_for(timeout=10_000)
     other = cluster.nodes[1]
     link = page.locator("#notice a").first.get_attribute("href")
-    check(link.startswith(f"//127.0.0.1:{other.http}/"), "who loses the node is told, and led to another one")
+    check(link.startswith(f"//127.0.0.1:{other.http}/"), "the page reports that its node is down and links to another one")
     cluster.nodes[0].start()
     page.locator("#connection", has_text="live").wait_for(timeout=30_000)
     # The node may be live before it is ready, and the notice says so.
     page.locator("#notice").wait_for(state="hidden", timeout=30_000)
-    note("and the page goes on when it is back")
+    note("the page reconnects when its node is back")
 
 
 def many_nodes(browser: Browser) -> None:
@@ -489,14 +498,14 @@ def many_nodes(browser: Browser) -> None:
         cluster.nodes[9].kill()
         rows = page.locator("#view-cluster tbody tr")
         rows.filter(has_text=re.compile("unreachable|down")).wait_for()
-        check(rows.count() == 10 and page.locator(".card").count() == 0, "ten nodes are rows of a table, and a dead one is marked")
+        check(rows.count() == 10 and page.locator(".card").count() == 0, "ten nodes are shown as a table, and the dead node is marked")
         screenshot(page, "console-many.png")
         page.close()
 
 
 @pytest.mark.gate
 def test_first_page() -> None:
-    """The console shows its cluster, loads nothing from elsewhere, and reports no error."""
+    """The console shows its cluster, loads no external resources, and logs no errors."""
     with Cluster(rf=2, ZONE="east", REQUEST_TIMEOUT="10s") as cluster, browsing() as browser:
         cluster_view(opened(browser, cluster.nodes[0]), cluster)
         browser.check_quiet(cluster.nodes[0].url)

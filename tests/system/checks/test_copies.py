@@ -1,4 +1,4 @@
-"""A copy of a cluster's directories never evicts the original, and does not mix with it."""
+"""A cluster started from copied data directories never evicts the original nodes or merges with them."""
 
 import contextlib
 import pathlib
@@ -19,7 +19,7 @@ ANNOUNCEMENT_SECONDS = 16
 
 @contextlib.contextmanager
 def copy_of(original: Cluster) -> Iterator[Cluster]:
-    """Stops the cluster, and yields a stopped copy of it that has other ports."""
+    """Stops the cluster, and yields a stopped copy of it that uses different ports."""
     with contextlib.closing(Cluster(len(original.nodes), original.rf)) as copy:
         for node, twin in zip(original.nodes, copy.nodes, strict=True):
             node.stop()
@@ -38,16 +38,16 @@ def check_copy_is_refused(original: Cluster) -> None:
         pathlib.Path(copy.nodes[0].data, "a3.db").unlink()
         original.start()
         before = members(original)
-        check(original.nodes[0].put("owner", b"original").ok, "the original moves on")
+        check(original.nodes[0].put("owner", b"original").ok, "the original cluster accepts a new write")
 
         for node in copy.nodes:
             node.start()
 
         for node in copy.nodes:
             check(node.exit_code(30) == EXIT_CONFLICT, f"the copy of {node.name} exits")
-            check("is a copy" in node.tail(), "it says why")
+            check("is a copy" in node.tail(), "its log explains that it is a copy")
         check(members(original) == before, "the original keeps its members")
-        check(all(node.get("owner").body == b"original" for node in original.nodes), "it still serves")
+        check(all(node.get("owner").body == b"original" for node in original.nodes), "the original cluster still serves reads")
 
 
 def check_independent(*clusters: Cluster) -> None:
@@ -56,8 +56,8 @@ def check_independent(*clusters: Cluster) -> None:
 
     for cluster in clusters:
         addresses = {address for _, address in members(cluster)}
-        check(addresses == {f"127.0.0.1:{node.grpc}" for node in cluster.nodes}, "it knows only its own nodes")
-        check(all(node.get("owner").body == cluster.folder.encode() for node in cluster.nodes), "it has its own value")
+        check(addresses == {f"127.0.0.1:{node.grpc}" for node in cluster.nodes}, "the cluster knows only its own nodes")
+        check(all(node.get("owner").body == cluster.folder.encode() for node in cluster.nodes), "the cluster returns its own value")
 
 
 @pytest.mark.gate
@@ -76,7 +76,7 @@ def test_older_original(release: Release) -> None:
 
 @pytest.mark.parametrize("release", ["0.6.0"], indirect=True)
 def test_older_copy(release: Release) -> None:
-    """The members refuse a successor that does not look for its original."""
+    """The members reject a copied node from an older release, which does not check whether its original is running."""
     with Cluster() as original, copy_of(original) as copy:
         successor = copy.nodes[0]
         successor.executable = release.program
@@ -114,7 +114,7 @@ def test_copies_first() -> None:
 
 
 def test_single_node() -> None:
-    """A copy of a single node has nobody to mix with, so it runs beside its original."""
+    """A copy of a single-node cluster has no peers to contact, so it can run alongside the original."""
     with Cluster(1, 1) as original, copy_of(original) as copy:
         original.start()
         copy.start()
@@ -124,7 +124,7 @@ def test_single_node() -> None:
 
 @pytest.mark.parametrize("security", ["plain", "secure"])
 def test_dev(tmp_path: pathlib.Path, security: str) -> None:
-    """`a3 dev` refuses a copy without advising other ports, even while a node of the original is down."""
+    """`a3 dev` refuses a copy without suggesting other ports, even while a node of the original is down."""
     dev = [program(), "dev"]
     options = ["--secure"] if security == "secure" else []
     original = f"--dir={tmp_path}/original"
@@ -141,7 +141,7 @@ def test_dev(tmp_path: pathlib.Path, security: str) -> None:
         for port in (8001, 9001):
             result = subprocess.run([*dev, copy, f"--base-port={port}"], capture_output=True, text=True, timeout=60, check=False)
             check("beside its original" in result.stderr, f"the copy is refused: {result.stderr}")
-            check("--base-port" not in result.stderr, "other ports are not advised")
+            check("--base-port" not in result.stderr, "the error does not suggest other ports")
 
         process.terminate()
         process.wait()

@@ -1,4 +1,4 @@
-"""Rows that someone edits or deletes in the database of a running node return from other replicas."""
+"""Rows that are edited or deleted in a running node's database are restored from other replicas."""
 
 import contextlib
 import pathlib
@@ -71,12 +71,12 @@ def test_repair() -> None:
         note(a3(last, "repair", "--wait"))
 
         wrong = [key for (node, key), original in originals.items() if row(node, key) != original]
-        check(not wrong, f"all rows are back, except for {wrong}")
+        check(not wrong, f"all rows are restored (still wrong: {wrong})")
         wait_until("the hashes agree", lambda: first.ask("GET", "/cluster/convergence").json()["status"] == "equal", 30)
 
 
 def test_where() -> None:
-    """`a3 where` sees past the cache. A damaged row then returns, and one without a good copy is kept."""
+    """`a3 where` bypasses the cache. A damaged row is then restored, or kept if no intact copy exists."""
     with filled_cluster() as cluster:
         first = cluster.nodes[0]
         damaged_everywhere, edited, deleted = KEYS[:3]
@@ -89,13 +89,13 @@ def test_where() -> None:
         bad, good = replicas(cluster, edited)
         damage(bad, EDIT, edited)
         check(f"1 copy; damaged on {bad.name}" in a3(first, "where", edited), "one copy is reported as damaged")
-        wait_until("the edited row is back", lambda: row(bad, edited) == row(good, edited), 30)
+        wait_until("the edited row is restored", lambda: row(bad, edited) == row(good, edited), 30)
 
         bad, good = replicas(cluster, deleted)
         damage(bad, DELETE, deleted)
         check(f"the newest is on {good.name}" in a3(first, "where", deleted), "the deleted copy is missing")
         first.ask("GET", "/cluster/convergence?deep=true", timeout=60)
-        wait_until("a deep comparison brings it back", lambda: row(bad, deleted) == row(good, deleted), 30)
+        wait_until("a deep comparison restores the deleted row", lambda: row(bad, deleted) == row(good, deleted), 30)
 
         a3(first, "repair", "--wait")
         check(len(replicas(cluster, damaged_everywhere)) == 2, "the rows without a good copy are kept")
@@ -111,12 +111,12 @@ def test_replica_down() -> None:
         damage(bad, EDIT, key)
         a3(good, "where", key)
 
-        wait_until("the row is back", lambda: row(bad, key) == row(good, key), 30)
+        wait_until("the row is restored", lambda: row(bad, key) == row(good, key), 30)
 
 
 @pytest.mark.parametrize("statement", [EDIT, DELETE], ids=["edited", "deleted"])
 def test_join(statement: str) -> None:
-    """A join finishes by itself and loses nothing, although no row of one source is intact."""
+    """A join finishes unaided and loses no data, even if every row on one source node is damaged."""
     with filled_cluster() as cluster:
         first = cluster.nodes[0]
         sql(first, statement)

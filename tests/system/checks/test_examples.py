@@ -1,18 +1,18 @@
-"""The examples of the pages for users, typed into a shell as they stand.
+"""Runs the examples in the user documentation verbatim in a shell.
 
-    tests/system/run examples                  all of them
-    tests/system/run examples api/keys         those of a page
-    tests/system/run examples api/keys:writes  those below a heading of the second level
+    tests/system/run examples                  all examples
+    tests/system/run examples api/keys         the examples on one page
+    tests/system/run examples api/keys:writes  the examples under one second-level heading
     tests/system/run examples README           the whole README, in bash and zsh
 
-The examples below one heading are typed in their order, in a container of their own with systemd. It has the programs of this
-machine, but no data and no network. So the ports, addresses and directories are those of the page.
+The examples under each heading run in order, in a separate systemd container. The container has the host's programs but
+none of its data and no network access, so the examples can use the documented ports, addresses and directories.
 
-- A command must succeed, unless `<!-- may end with exit code 3 -->` stands above its block.
-- If the page shows output, the same must be printed. `...` stands for any text, and a response may have more headers. Ids, times,
-  names of nodes and numbers of several digits vary. Later commands use the ids that were printed.
-- A command that goes on is ended with Ctrl-C when it has printed what the page shows.
-- `<!-- $ COMMAND -->` is typed, too, but readers do not see it. It prepares what the examples below it describe.
+- A command must succeed, unless `<!-- may end with exit code 3 -->` precedes its block.
+- Output must match what the page shows. `...` matches any text, and a response may have extra headers. IDs, times,
+  node names and multi-digit numbers may vary. Later commands use the IDs that were actually printed.
+- A long-running command is stopped with Ctrl-C once it has printed the expected output.
+- `<!-- $ COMMAND -->` also runs, but is hidden from readers. It sets up the state that the following examples need.
 
 Needs root.
 """
@@ -45,11 +45,11 @@ from pages import Example, difference, save_files, sections, slug
 FOR_OPERATORS = "docs/operations/"
 FOLDERS = (FOR_OPERATORS, "docs/api/")
 PAGES = (
-    # The check `kubernetes` types its own page.
+    # The Kubernetes page is covered by the `kubernetes` check.
     *(folder + page.name for folder in FOLDERS for page in sorted(pathlib.Path(ROOT, folder).glob("*.md")) if page.stem != "kubernetes"),
     "docs/commands.md", "docs/import.md",
 )
-# The examples that other scripts type, because they take minutes or need other programs.
+# The examples that other scripts run, because they take minutes or need other programs.
 TYPED_ELSEWHERE = {
     "a3 ca new": "this script, before the first node starts",
     "cargo test": ".ci/run",
@@ -58,16 +58,16 @@ TYPED_ELSEWHERE = {
     "docker ": "tests/system/run compose",
     **dict.fromkeys(("consul ", "etcdctl ", "redis-cli ", "gunzip "), "tests/system/run import, in its own form"),
 }
-# These serve until the end, while the reader continues in another terminal.
+# These commands start servers, which keep running while the reader continues in another terminal.
 SERVER = re.compile(r"\ba3 (dev|serve|join|replace)\b(?! (add|heal|kill|ls|start|stop|-- ))")
-# The settings of one of the three machines of docs/operations/.
+# The settings for each of the three machines in docs/operations/.
 SETTINGS = (
     "NODE_NUM={0} CLUSTER_SIZE=3 REPLICATION_FACTOR=3 SEEDS=10.0.0.1:50051,10.0.0.2:50052,10.0.0.3:50053 BIND_ADDR=0.0.0.0 "
     "ADVERTISE_ADDR=10.0.0.{0} CLUSTER_CA={1} HTTP_INSECURE=true"
 )
 CA = "cluster.pem"
 MACHINE = SETTINGS + " DEBUG_LOG=true DATA_DIR=/data/n{0} a3 serve > node{0}.log 2>&1 & n{0}=$!; disown"
-# If an example uses the service of the Debian package, the service is this node. A reader would edit its settings by hand.
+# The node that runs as the Debian package's service, if an example uses it. A reader would edit its settings by hand.
 SERVICE = 2
 EDITOR = f"#!/bin/sh\nprintf '%s\\n' {SETTINGS.format(SERVICE, '/etc/a3/' + CA)} >> \"$1\"\n"
 READY = " && ".join(f"a3 health --ready --wait 60s --host localhost:800{number}" for number in (1, 2, 3))
@@ -75,19 +75,19 @@ PLACEMENT = "localhost:8001/cluster/placement?key="
 SECONDS = 90
 SHELLS = {"bash": "PS1='[exit $?]' PS2= exec bash --norc --noediting", "zsh": "PS1='[exit %?]' PS2= exec zsh -f -i +o zle +o promptsp"}
 PROMPT = re.compile(r"\[exit (\d+)\]$")
-# What a terminal does not show: lines that are erased again, such as those on progress, and the codes for bold text and links.
+# Output that is invisible in a terminal: erased lines such as progress updates, and escape codes for bold text and links.
 UNSEEN = re.compile(r"[^\n]*\x1b\[K|\x1b\[[\d;]*m|\x1b\]8;;.*?\x1b\\|\r")
 
 
 class Machine:
-    """A shell on the terminal of a container."""
+    """An interactive shell in a container."""
 
     def __init__(self, shell: str = "bash") -> None:
         self.container = Container("--bind-ro", f"{program()}:/opt/a3")
         self.home = self.container.path("/reader")
         for path in ("/reader", "/reader/bin", "/data", "/backup"):
             self.container.path(path).mkdir()
-        # A program that the reader installs comes first.
+        # A binary that the reader installs takes precedence over this one.
         (self.home / "bin" / "a3").symlink_to("/opt/a3")
         editor = self.container.path("/usr/local/sbin/editor")
         editor.write_text(EDITOR)
@@ -101,7 +101,7 @@ class Machine:
         # Without `noflsh`, Ctrl-C can discard the prompt that follows it.
         start = "cd; stty -echo -opost noflsh; ip route add local 10.0.0.0/24 dev lo; " + SHELLS[shell]
         variables = ["HOME=/reader", f"PATH={PATH}:/reader/bin", "TERM=xterm", "SYSTEMD_PAGER=cat"]
-        # A shell without job control starts programs that ignore Ctrl-C, and they pass this on.
+        # Programs started by a shell without job control may ignore SIGINT, and their children inherit that.
         command = self.container.command("env", "--default-signal=INT", *variables, "setsid", "--ctty", "sh", "-c", start)
         self.process = subprocess.Popen(command, stdin=terminal, stdout=terminal, stderr=terminal, start_new_session=True)
         os.close(terminal)
@@ -113,7 +113,7 @@ class Machine:
         os.close(self.screen)
 
     def read(self, shown: str = "") -> tuple[int, str]:
-        """Reads until the next prompt. Returns the exit code, 0 after Ctrl-C, and what was printed."""
+        """Reads until the next prompt. Returns the exit code (0 after Ctrl-C) and the output."""
         output, deadline = b"", time.monotonic() + SECONDS
         while True:
             is_silent = not select.select([self.screen], [], [], 1)[0]
@@ -127,7 +127,7 @@ class Machine:
                 self.read()
                 return 0, printed
             if time.monotonic() > deadline:
-                raise Failed(f"no end after {SECONDS} s. Printed until then:\n{printed}")
+                raise Failed(f"the command did not finish within {SECONDS} s. Output so far:\n{printed}")
 
     def type(self, command: str, shown: str = "") -> tuple[int, str]:
         os.write(self.screen, f"{command}\n".encode())
@@ -142,7 +142,7 @@ class Machine:
     def must(self, command: str) -> None:
         code, printed = self.type(command)
         if code:
-            raise Failed(f"{command}\nended with {code}:\n{printed}")
+            raise Failed(f"{command}\nexited with code {code}:\n{printed}")
 
     def follow(self, example: Example) -> None:
         """Types an example, and compares the result with the page."""
@@ -154,24 +154,24 @@ class Machine:
             return
         code, printed = self.type(command, example.output)
         if code not in (0, *example.exit_codes):
-            raise Failed(f"{example.place}: {example.command}\nended with {code}:\n{printed}")
+            raise Failed(f"{example.place}: {example.command}\nexited with code {code}:\n{printed}")
         if example.output and (place := difference(example.output, printed, self.ids)):
-            raise Failed(f"{example.place}: {example.command}\nprinted:\n{printed}\nIn it, {place}")
+            raise Failed(f"{example.place}: {example.command}\nprinted:\n{printed}\nIn this output, {place}")
 
 
 def packages() -> list[pathlib.Path]:
-    """What `packaging/build` made."""
+    """Returns the packages that `packaging/build` created."""
     folder = pathlib.Path(ROOT, "target", "package")
     return [*folder.glob("*.deb"), *folder.glob("*.tar.gz")]
 
 
 def typed_elsewhere(example: Example) -> str:
     script = next((script for start, script in TYPED_ELSEWHERE.items() if example.command.startswith(start)), "")
-    return f"is typed by {script}" if script else ""
+    return f"is run by {script}" if script else ""
 
 
 class Reader:
-    """Somebody who types the examples below one heading."""
+    """Simulates a reader who runs the examples under one heading."""
 
     def __init__(self, page: str, examples: list[Example]) -> None:
         self.page, self.examples = page, examples
@@ -194,7 +194,7 @@ class Reader:
             machine.close()
 
     def start_cluster(self, machine: Machine) -> None:
-        """Starts what the page takes for granted. The examples may start some of it themselves."""
+        """Starts the nodes that the page assumes are running, except those that the examples start themselves."""
         typed = "\n".join(example.command for example in self.examples)
         if self.page.startswith(FOR_OPERATORS):
             missing = [number for number in (1, 2, 3) if f"ADVERTISE_ADDR=10.0.0.{number} " not in typed]
@@ -218,7 +218,7 @@ class Reader:
 def readers() -> Iterator[object]:
     for page in PAGES:
         for heading, examples in sections(pathlib.Path(ROOT, page)).items():
-            # The check `upgrade` types the way back, with the released programs.
+            # The `upgrade` check runs the downgrade examples with the released binaries.
             if heading != "Downgrading" and not all(map(typed_elsewhere, examples)):
                 name = f"{page.removeprefix('docs/').removesuffix('.md')}:{slug(heading)}"
                 yield pytest.param(Reader(page, examples), id=name)
@@ -235,7 +235,7 @@ def test_examples(reader: Reader) -> None:
 
 
 def prepare_clone(machine: Machine) -> None:
-    """Makes the home a clone after its build. pip finds its packages in a folder, as the container has no network."""
+    """Makes the home directory look like a built clone. pip uses local wheels because the container has no network."""
     (machine.home / "target" / "debug").mkdir(parents=True)
     (machine.home / "bin" / "a3").rename(machine.home / "target" / "debug" / "a3")
     client = shutil.copytree(pathlib.Path(ROOT, "clients", "python"), machine.home / "clients" / "python", ignore=LEFT_BY_TOOLS)
@@ -250,7 +250,7 @@ def prepare_clone(machine: Machine) -> None:
 
 
 def key_at(machine: Machine, node: str) -> str:
-    """A key that this node stores. Each cluster places its keys differently."""
+    """Returns a key that this node stores. Each cluster places its keys differently."""
     keys = ("name" + "s" * count for count in range(100))
     return next(key for key in keys if node in json.loads(machine.type(f"curl -s '{PLACEMENT}{key}'")[1])["home_replicas"])
 
@@ -260,7 +260,7 @@ def key_at(machine: Machine, node: str) -> str:
     for shell in SHELLS for node in ("n1", "n2", "n3")
 ])
 def test_README(shell: str, killed: str) -> None:
-    """The README from top to bottom, whichever replica its reader kills."""
+    """The README works from top to bottom, whichever replica the reader kills."""
     for package, command in ((shell, shell), ("iproute2", "ip"), ("curl", "curl"), ("python3-venv", "/usr/share/doc/python3-venv")):
         debian(package, command)
     with contextlib.closing(Machine(shell)) as machine:

@@ -1,4 +1,4 @@
-"""The tests of examples/exercises tell right answers from wrong ones, with the installed package."""
+"""The tests in examples/exercises accept correct solutions and reject wrong ones, using the installed package."""
 
 import argparse
 import os
@@ -17,7 +17,7 @@ ANSWERS = pathlib.Path(ROOT, "tests", "system", "exercises")
 # A run spends much of its time waiting for faults to take effect.
 CONCURRENT_RUNS = 3
 
-# The guarantee that each exercise breaks as given, and the pictures of the schedule that shows it.
+# The guarantee that each exercise's starter code breaks, and the timeline pictures that show the violation.
 FAILURES = {
     "counter": ("each visit counts exactly once", {"visits"}),
     "lock": ("the report of the last lock holder survives", {"report-004", "locks-report-004"}),
@@ -56,7 +56,7 @@ def check_answer(python: str, name: str, answer: pathlib.Path, directory: pathli
 
 @pytest.mark.parametrize("name", FAILURES)
 def test_answers(name: str, tmp_path: pathlib.Path, options: argparse.Namespace) -> None:
-    """An exercise fails as given and with each wrong answer, and passes with each right one, ten times in a row."""
+    """The starter code and every wrong answer fail, and every correct answer passes, ten times in a row."""
     os.environ["A3_BINARY"] = os.path.abspath(program())
     python = python_app(tmp_path, "pytest==9.2.0")
     answers = [EXERCISES / f"{name}.py", EXERCISES / "solutions" / f"{name}.py", *sorted((ANSWERS / name).glob("*.py"))]

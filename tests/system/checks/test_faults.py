@@ -1,4 +1,4 @@
-"""Real processes and real faults: nothing acknowledged may be lost, and the cluster must say what it does."""
+"""Injects faults into real processes. No acknowledged write may be lost, and the cluster must report its state accurately."""
 
 import argparse
 from collections.abc import Callable

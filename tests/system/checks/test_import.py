@@ -1,7 +1,7 @@
-"""Files that people bring are stored as the records that they had, or one message names the cause.
+"""An import either stores a file's records unchanged, or fails with one message that explains why.
 
-The commands of docs/import.md run as they stand, against etcd and Redis (Debian). One CSV file is written in all usual
-spellings. LibreOffice (Debian) saves a sheet in several formats, and opens an export.
+The commands in docs/import.md run verbatim against etcd and Redis (Debian). One CSV file is imported in all common
+dialects. LibreOffice (Debian) saves a sheet in several formats, and opens an export.
 """
 
 import base64
@@ -46,7 +46,7 @@ WAYS = (
 
 
 class Record(NamedTuple):
-    """A value, and what is stored with it."""
+    """A value and its metadata."""
 
     value: str
     content_type: str = ""
@@ -69,7 +69,7 @@ VALUES = {key: Record(record.value) for key, record in RECORDS.items()}
 
 
 class Shell:
-    """A shell beside a node, in a folder for files."""
+    """A shell that runs commands against a node from a scratch directory."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.node: Node = cluster.nodes[0]
@@ -80,7 +80,7 @@ class Shell:
         self.add_command("a3", program())
 
     def add_command(self, name: str, line: str) -> None:
-        """Adds a command that runs this line, with the arguments after it."""
+        """Adds a wrapper command that runs `line` with its own arguments appended."""
         path = self.commands / name
         path.write_text(f'#!/bin/sh\nexec {line} "$@"\n')
         path.chmod(0o755)
@@ -94,26 +94,26 @@ class Shell:
     def output(self, command: str) -> str:
         done = self.run(command)
         if done.returncode != 0:
-            raise Failed(f"{command}\nended with {done.returncode}: {done.stderr}")
+            raise Failed(f"{command}\nexited with code {done.returncode}: {done.stderr}")
         return done.stdout
 
     def check_import(self, what: str, file: str, records: Records, *refused: str, key_column: str = "") -> None:
-        """Imports a file in each way, and compares what the node has then. `refused`: the message about another record has these words."""
+        """Imports a file by every method and checks the stored records. `refused` lists the words expected in the error message."""
         for way in WAYS:
             option, query = (f"--key-column {key_column}", f"?key_column={key_column}") if key_column else ("", "")
             done = self.run(way.format(file=file, node=self.node.url, option=option, query=query))
             text, found = done.stdout + done.stderr, stored(self.node)
             fails = bool(refused) and (not records or way.startswith("a3"))
             if found != records or (done.returncode != 0) != fails or not all(word in text for word in refused):
-                raise Failed(f"{what}: {way} ended with {done.returncode}: {text}\nThe node has {found}")
+                raise Failed(f"{what}: {way} exited with code {done.returncode}: {text}\nThe node has {found}")
             delete(self.node, list(found))
-        note(f"{what}: {len(records)} records" + (f", and a message with {' and '.join(refused)}" if refused else ""))
+        note(f"{what}: {len(records)} records" + (f", and a message that mentions {' and '.join(refused)}" if refused else ""))
 
 
 def export(node: Node) -> list[dict[str, str]]:
     lines = [json.loads(line) for line in node.ask("GET", "/export", timeout=60).body.splitlines()]
     if not lines or "end" not in lines[-1]:
-        raise Failed(f"the export of {node.name} has no end: {lines[-1:]}")
+        raise Failed(f"the export from {node.name} has no end marker: {lines[-1:]}")
     return lines[:-1]
 
 
@@ -128,25 +128,25 @@ def delete(node: Node, keys: list[str]) -> None:
     node.ask("POST", "/import", "\n".join(json.dumps({"key": key, "deleted": True}) for key in keys), timeout=60)
 
 
-# --- one CSV file in all usual spellings -----------------------------------------------------------------------------
+# --- one CSV file in all common dialects -----------------------------------------------------------------------------
 
 
 class Spelling(NamedTuple):
-    """How a program or a person writes a CSV file."""
+    """A CSV dialect, as written by a program or by hand."""
 
     encoding: str
     separator: str
     line_end: str
     # The letter case of the column names.
     names: str
-    # What is above the column names.
+    # The text above the header row.
     top: str
     # The numbers of empty columns before and after the table.
     margins: tuple[int, int]
     cells: str
 
     def is_plausible(self) -> bool:
-        # Only people put spaces after a separator, and editors save UTF-8.
+        # Spaces after a separator occur only in handwritten files, which editors save as UTF-8.
         return self.cells != "spaced" or self.top != "sep=" and self.encoding == "utf-8"
 
 
@@ -165,7 +165,7 @@ CLEAN = Spelling("utf-8", ",", "\n", "lower", "", (0, 0), "plain")
 
 
 def csv_file(spelling: Spelling, prefix: str = "") -> bytes:
-    """The records as a CSV file. Their keys begin with the prefix."""
+    """Returns the records as a CSV file, with `prefix` prepended to each key."""
 
     def cell(text: str) -> str:
         needs_quotes = any(sign in text for sign in (spelling.separator, '"', "\n"))
@@ -190,7 +190,7 @@ def csv_file(spelling: Spelling, prefix: str = "") -> bytes:
 
 
 def spellings(node: Node) -> None:
-    say("One CSV file in all usual spellings")
+    say("One CSV file in all common dialects")
     tried = [spelling for spelling in map(Spelling._make, itertools.product(*SPELLINGS)) if spelling.is_plausible()]
     client = Client(node.http)
     for number, spelling in enumerate(tried):
@@ -203,14 +203,14 @@ def spellings(node: Node) -> None:
         records = {key: found.pop(f"{number}/{key}", None) for key in RECORDS}
         if records != RECORDS:
             raise Failed(f"{spelling}: stored as {records}")
-    check(not found, f"{len(tried)} files give the {len(RECORDS)} records of the clean one")
+    check(not found, f"all {len(tried)} dialects yield the same {len(RECORDS)} records")
 
 
 # --- other stores ----------------------------------------------------------------------------------------------------
 
 
 def commands_of_page() -> dict[str, tuple[str, str]]:
-    """The commands whose output the page gives to `a3 import`, with its key columns, by the heading above them."""
+    """Maps each heading to the command that the page pipes into `a3 import`, and to its key columns."""
     sections = PAGE.read_text().split("\n## ")[1:]
     found = {
         text.partition("\n")[0]: re.search(r"```console\n\$ ([^`]*)\| a3 import(?: --key-column (\S+))?\n```", text) for text in sections
@@ -228,7 +228,7 @@ def fill_json(shell: Shell) -> Records:
 
 
 def fill_consul(shell: Shell) -> Records:
-    """Consul is in no Debian release. The file has the form that its documentation shows."""
+    """Debian does not package Consul, so this writes a file in the format that Consul documents."""
     records = [{"key": key, "flags": 0, "value": encoded(record.value)} for key, record in VALUES.items()]
     shell.folder.joinpath("consul.json").write_text(json.dumps(records, indent="\t"))
     shell.add_command("consul", "cat consul.json #")
@@ -246,7 +246,7 @@ def fill_etcd(shell: Shell) -> Records:
     options = [*itertools.chain(*urls.items()), "--initial-cluster", f"default={peer}", "--data-dir", f"{shell.folder}/etcd"]
     spawn([unpacked("etcd-server", "etcd"), *options], f"{shell.folder}/etcd.log")
     shell.add_command("etcdctl", f"env ETCDCTL_API=3 {unpacked('etcd-client', 'etcdctl')} --endpoints {client}")
-    wait_until("etcd answers", lambda: shell.run("etcdctl endpoint health").returncode == 0, 30)
+    wait_until("etcd responds", lambda: shell.run("etcdctl endpoint health").returncode == 0, 30)
     for key, record in VALUES.items():
         shell.output(shlex.join(["etcdctl", "put", "--", key, record.value]))
     return VALUES
@@ -256,14 +256,14 @@ def fill_redis(shell: Shell) -> Records:
     port = free_ports(1)[0]
     spawn([unpacked("redis-server", "redis-server"), "--port", str(port), "--bind", "127.0.0.1", "--save", ""], f"{shell.folder}/redis.log")
     shell.add_command("redis-cli", f"{unpacked('redis-tools', 'redis-cli')} -p {port}")
-    wait_until("Redis answers", lambda: shell.run("redis-cli ping").stdout == "PONG\n", 30)
+    wait_until("Redis responds", lambda: shell.run("redis-cli ping").stdout == "PONG\n", 30)
     for key, record in RECORDS.items():
         shell.output(shlex.join(["redis-cli", "set", key, record.value, *(["ex", "3600"] if record.expires else [])]))
     return {key: record._replace(content_type="") for key, record in RECORDS.items()}
 
 
 def fill_dynamodb(shell: Shell) -> Records:
-    """The files have the forms that DynamoDB's documentation shows: of an export, and of `aws dynamodb scan`. `day` is the sort key."""
+    """Writes files in the documented formats of a DynamoDB export and of `aws dynamodb scan`. `day` is the sort key."""
     shell.folder.joinpath("data").mkdir()
     exported = {"id": {"S": "a"}, "day": {"N": "1"}, "count": {"N": "12345678901234567890.10"}, "tags": {"SS": ["x", "y"]}}
     scanned = {
@@ -281,7 +281,7 @@ def fill_dynamodb(shell: Shell) -> Records:
 
 
 STORES = {"JSON": fill_json, "Consul": fill_consul, "etcd": fill_etcd, "Redis": fill_redis, "DynamoDB": fill_dynamodb}
-# A command that adds a record that a3 cannot store, and the message about it.
+# For each store, a command that adds a record that a3 cannot import, and the words expected in the error message.
 FOREIGN = {
     "Consul": ("jq '. + [{key: \"app\", flags: 7, value: \"\"}]' consul.json > more && mv more consul.json", "app", "flags: "),
     "etcd": ("etcdctl put lock me --lease=$(etcdctl lease grant 600 | cut -d ' ' -f 2)", "lock", "lease: "),
@@ -290,10 +290,10 @@ FOREIGN = {
 
 
 def first_example(shell: Shell) -> None:
-    say("The commands of docs/import.md")
+    say("The commands in docs/import.md")
     example = re.search(r"```console\n\$ (.*)\n([^$]*)", PAGE.read_text())
     if not example:
-        raise Failed(f"{PAGE} begins without an example")
+        raise Failed(f"{PAGE} contains no example")
     command, output = example.groups()
     shell.folder.joinpath("cities.csv").write_text("key;value\ncity;Fes\n", encoding="utf-16")
     found = shell.output(f"{command} 2>&1")
@@ -303,7 +303,7 @@ def first_example(shell: Shell) -> None:
 def other_stores(shell: Shell) -> None:
     commands = commands_of_page()
     if list(commands) != list(STORES):
-        raise Failed(f"{PAGE} has commands for {', '.join(commands)}; this script knows {', '.join(STORES)}")
+        raise Failed(f"{PAGE} has commands for {', '.join(commands)}; this script expects {', '.join(STORES)}")
 
     def check_store(name: str, records: Records, *refused: str) -> None:
         command, key_column = commands[name]
@@ -321,14 +321,14 @@ def other_stores(shell: Shell) -> None:
 
 # --- files that a3 cannot read ---------------------------------------------------------------------------------------
 
-# Each with the words of the message about it.
+# The content of each file, and the words expected in the error message.
 UNREADABLE: dict[str, tuple[bytes, list[str]]] = {
-    "without column names": (b"city,Fes\ncount,007\n", ["line 1", "key,value", "--key-column"]),
-    "with another column": (b"\nkey,value,notes\ncity,Fes,x\n", ["notes", "unknown column", "line 2"]),
-    "with a record above the names": (b"city,Fes\nkey,value\n", ["line 1", "line 2", "looks like the header"]),
+    "without a header": (b"city,Fes\ncount,007\n", ["line 1", "key,value", "--key-column"]),
+    "with an unknown column": (b"\nkey,value,notes\ncity,Fes,x\n", ["notes", "unknown column", "line 2"]),
+    "with a record above the header": (b"city,Fes\nkey,value\n", ["line 1", "line 2", "looks like the header"]),
     "in Windows-1252": ("key;value\ncafé;1\n".encode("cp1252"), ["line 2", "not UTF-8"]),
-    "with an open quote": (b'key,value\ncity,"Fes\n', ["line 2", "quote"]),
-    "with JSON that is no record": (b'{"port": 80}', ["line 1", "to_entries"]),
+    "with an unclosed quote": (b'key,value\ncity,"Fes\n', ["line 2", "quote"]),
+    "with JSON that is not a record": (b'{"port": 80}', ["line 1", "to_entries"]),
     "compressed by gzip": (gzip.compress(b"key,value\ncity,Fes\n"), ["gunzip"]),
 }
 
@@ -342,13 +342,13 @@ def unreadable(shell: Shell) -> None:
 
 # --- spreadsheets ----------------------------------------------------------------------------------------------------
 
-# How LibreOffice saves a sheet: the codes of separator, quote and encoding, the first line, and whether all texts have quotes.
+# LibreOffice's CSV options: codes for the separator, quote and encoding, the first line, and whether to quote all text cells.
 SAVED = {
     "with commas": "44,34,76,1,,0,false",
-    "with semicolons, all texts in quotes": "59,34,76,1,,0,true",
+    "with semicolons and quoted text": "59,34,76,1,,0,true",
     "with tabs, in UTF-16": "9,34,65535,1,,0,false",
 }
-# The texts that a spreadsheet may run or change.
+# Cell contents that a spreadsheet may evaluate or reformat.
 CELLS = (
     "=1+1", "+1+1", "-2+3", "@SUM(1)", '=HYPERLINK("http://127.0.0.1/";"x")', "a;=1+1", "a\t=1+1", "a|=1+1", "a\n=1+1", ' "=1+1',
     "007", "1.10", "-5", "12345678901234567890", "2024-05-03", "1/2", "1e5", "TRUE", "Fes", 'a, "b"', " x ", "",
@@ -369,11 +369,11 @@ def convert(shell: Shell, file: str, into: str, options: str = "", opened: str =
 
 
 def save_sheet(shell: Shell) -> None:
-    say("A sheet that LibreOffice saves")
+    say("A sheet saved by LibreOffice")
     shell.folder.joinpath("sheet.csv").write_bytes(csv_file(CLEAN))
     # LibreOffice drops tabs within a cell.
     records = {key: record._replace(value=record.value.replace("\t", "")) for key, record in RECORDS.items()}
-    # Each column has the format 2: text.
+    # Format code 2 imports each column as text.
     sheet = convert(shell, "sheet.csv", "ods", opened="44,34,76,1,1/2/2/2/3/2/4/2")
     for how, options in SAVED.items():
         shell.check_import(f"Saved {how}", convert(shell, sheet, "csv", options), records)
@@ -394,21 +394,21 @@ def open_export(shell: Shell) -> None:
             r"table:formula=\S+", shell.folder.joinpath(convert(shell, file, "fods", opened=f"{ord(separator)},34,76")).read_text()
         )
 
-    check(formulas("formula.csv", ",") != [], "LibreOffice runs the formula of another file")
+    check(formulas("formula.csv", ",") != [], "LibreOffice evaluates a formula in an ordinary CSV file")
     for separator in ",;\t|":
         found = formulas("export.csv", separator)
-        check(not found, f"it runs none of the export with the separator {separator!r}" + (f": {found}" if found else ""))
+        check(not found, f"LibreOffice finds no formulas in the export with the separator {separator!r}" + (f": {found}" if found else ""))
 
     saved = convert(shell, "export.csv", "csv")
-    again = shell.run(f"a3 import {saved}")
-    check(export(shell.node) == before, f"imported again, the saved file changes nothing:\n{again.stdout}{again.stderr}")
-    check("changed after it was exported" in again.stdout, "the message names the rows that LibreOffice changed")
+    reimport = shell.run(f"a3 import {saved}")
+    check(export(shell.node) == before, f"reimporting the saved file changes nothing:\n{reimport.stdout}{reimport.stderr}")
+    check("changed after it was exported" in reimport.stdout, "the message names the rows that LibreOffice changed")
     with Cluster(count=1, rf=1) as other:
         shell.run(f"a3 import {saved} --host {other.nodes[0].url}")
-        there = export(other.nodes[0])
+        imported = export(other.nodes[0])
         check(
-            there != [] and all(line in before for line in there),
-            f"another cluster stores {len(there)} of {len(before)} records, as they were",
+            imported != [] and all(line in before for line in imported),
+            f"another cluster stores {len(imported)} of {len(before)} records, all unchanged",
         )
     delete(shell.node, list(stored(shell.node)))
 
@@ -432,7 +432,7 @@ def test_slow_link() -> None:
     """A value is sent to the other replica once, even if that takes longer than REQUEST_TIMEOUT."""
     debian("iproute2", "tc")
     if ctypes.CDLL(None).unshare(CLONE_NEWNET):
-        raise Skipped("this needs root, and namespaces")
+        raise Skipped("this needs root and namespace support")
     run("ip", "link", "set", "lo", "up")
     size = 48 << 20
 
@@ -448,11 +448,11 @@ def test_slow_link() -> None:
         transfers = (loopback_bytes() - before) / size
 
         assert answer.ok, answer
-        check(transfers < 2.2, f"the upload and one copy make {transfers:.1f} transfers")
+        check(transfers < 2.2, f"the upload and replication together transfer the value {transfers:.1f} times")
 
 
 def test_spreadsheets() -> None:
-    """LibreOffice saves a sheet in several formats, and opens an export. It takes some 500 MB."""
+    """LibreOffice saves a sheet in several formats, and opens an export. Installing it takes about 500 MB."""
     for package, command in (("curl", "curl"), ("jq", "jq"), ("libreoffice-calc-nogui", "soffice")):
         debian(package, command)
     with Cluster(count=1, rf=1, DURABILITY="normal") as cluster:

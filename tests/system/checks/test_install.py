@@ -1,6 +1,6 @@
-"""`cargo install` from a git URL and from the packaged crate, and `a3 dev` after each.
+"""Runs `cargo install` from a git URL and from the packaged crate, and tests each binary with `a3 dev`.
 
-The command for the URL is that of docs/operations/install.md. cargo starts with an empty home.
+The git command comes from docs/operations/install.md. Cargo starts with an empty home directory.
 """
 
 import os
@@ -22,7 +22,7 @@ PAGES = {"/": "<title>a3.store", "/console/app.js": "import", "/swagger-ui/": "s
 
 
 class Cargo:
-    """cargo of a user who has never built a3. Only the settings and the downloads are those of this user."""
+    """Runs Cargo as if a3 had never been built, reusing only the current user's configuration and downloads."""
 
     def __init__(self, folder: pathlib.Path) -> None:
         user = pathlib.Path(os.environ.get("CARGO_HOME", pathlib.Path.home() / ".cargo"))
@@ -47,15 +47,15 @@ def try_dev(program: pathlib.Path) -> None:
         ports = ["--base-port", str(port), "--mesh-base-port", str(mesh_port)]
         node.process = spawn([program, "dev", "--nodes", "1", *ports], node.log, {**node.environment(), "TMPDIR": folder})
         node.wait_ready(30)
-        check(node.put("name", b"anas").ok and node.get("name").body == b"anas", "a3 dev serves: a value is stored and read")
+        check(node.put("name", b"anas").ok and node.get("name").body == b"anas", "a3 dev stores a value and reads it back")
         for path, text in PAGES.items():
             page = node.ask("GET", path, headers={"Accept": "text/html, */*;q=0.5"}, timeout=30)
             if text not in page.body.decode():
                 raise Failed(f"GET {path}: {page}")
-        say("  ok  the console and Swagger UI are there")
+        say("  ok  the console and Swagger UI are served")
         node.send(signal.SIGINT)
         if code := node.exit_code():
-            raise Failed(f"a3 dev ended with {code}:\n{node.tail()}")
+            raise Failed(f"a3 dev exited with code {code}:\n{node.tail()}")
 
 
 def test_sources(tmp_path: pathlib.Path) -> None:
@@ -74,13 +74,13 @@ def test_sources(tmp_path: pathlib.Path) -> None:
     patches = []
     for crate in tmp_path.glob("package/*.crate"):
         run("tar", "-xzf", str(crate), "-C", str(tmp_path))
-        # In place of the registry.
+        # The unpacked crates stand in for the registry.
         patches += ["--config", f"patch.crates-io.{crate.stem.rpartition('-')[0]}.path='{tmp_path / crate.stem}'"]
     packed = next(tmp_path.glob(f"package/{CRATE}-*.crate"))
-    # This points the lock file at them, and keeps all other versions.
+    # This points the lock file at the unpacked crates and keeps all other versions.
     cargo.run("fetch", *patches, folder=tmp_path / packed.stem)
     # The dependencies are built already.
     cargo.run("install", "--locked", *patches, "--root", str(tmp_path / "crate"), "--path", str(tmp_path / packed.stem))
     program = tmp_path / "crate" / "bin" / "a3"
-    check(SQLITE_FLAG in program.read_bytes(), f"{packed.name} has the settings for the build of SQLite")
+    check(SQLITE_FLAG in program.read_bytes(), f"{packed.name} includes the SQLite build flags")
     try_dev(program)

@@ -42,7 +42,7 @@ def test_calls() -> None:
 
 
 def test_held_writes() -> None:
-    """The writes that follow a lost response, and slow uploads."""
+    """Writes issued after a lost response, and slow uploads."""
     install(SESSIONS)
     for name in ("held-writes", "busy-key"):
         say(run("node", "--test-reporter=spec", f"{name}.test.mjs", timeout=300))
@@ -62,19 +62,19 @@ def test_fake_timers() -> None:
 
 
 def test_oldest_node() -> None:
-    """The same on Node.js 18."""
+    """The client's call tests pass on Node.js 18."""
     install(SESSIONS)
     beside_cluster(os.path.join(conda("nodejs=18.20.5"), "node"), "--test-reporter=spec", "calls.test.mjs")
 
 
 def test_faults() -> None:
-    """Calls, mirrors, locks and sessions under each fault of `a3 dev`."""
+    """Calls, mirrors, locks and sessions under every fault that `a3 dev` can inject."""
     install(SESSIONS)
     say(run("node", "--test-reporter=spec", "faults.test.mjs", timeout=900))
 
 
 def test_readme() -> None:
-    """The code of the README runs as one program, which ends without `close`. A later `npm install` leaves the package intact."""
+    """The README's code runs as one program and exits without `close`. A later `npm install` leaves the package intact."""
     install(SESSIONS)
     download("npm", "install", KEYV)
     pathlib.Path("first.mjs").write_text("".join(re.findall(r"```js\n(.*?)```", (PACKAGE / "README.md").read_text(), re.DOTALL)))
@@ -82,7 +82,7 @@ def test_readme() -> None:
 
 
 def test_keyv() -> None:
-    """Keyv's own tests of an adapter."""
+    """The adapter passes Keyv's official test suite."""
     install(KEYV, "@keyv/test-suite@2.1.2", "vitest@4.1.12")
     say(beside_cluster("node_modules/.bin/vitest", "run", "keyv.test.mjs"))
 
@@ -123,7 +123,7 @@ def test_bun() -> None:
 
 
 def test_chromium() -> None:
-    """A bundle works in a page of a listed origin. A page of another one learns about CORS_ORIGINS."""
+    """A bundle works on a page from an allowed origin. On any other origin, the error mentions CORS_ORIGINS."""
     install("esbuild@0.25.12")
     run("node_modules/.bin/esbuild", "tour.js", "--bundle", "--global-name=tour", "--outfile=site/tour.js")
     pathlib.Path("site", "index.html").write_text('<script src="tour.js"></script>')
@@ -151,7 +151,7 @@ def test_connection_limit() -> None:
 
 
 def serve(folder: str) -> str:
-    """Returns the origin of a web server, which ends with the process of the case."""
+    """Starts a web server that runs until the test process exits, and returns its origin."""
     server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), functools.partial(http.server.SimpleHTTPRequestHandler, directory=folder))
     threading.Thread(target=server.serve_forever, daemon=True).start()
     return f"http://127.0.0.1:{server.server_port}"

@@ -1,4 +1,4 @@
-"""Types docs/operations/kubernetes.md on a real Kubernetes, and makes the mistakes of an operator.
+"""Runs the commands in docs/operations/kubernetes.md on a real Kubernetes cluster, along with typical operator mistakes.
 
     A3_KUBE_CONTEXT=test A3_IMAGE=a3-store tests/system/run kubernetes
 
@@ -33,18 +33,18 @@ from release import COMMITS
 pytestmark = pytest.mark.no_program
 
 PAGE = pathlib.Path(ROOT, "docs", "operations", "kubernetes.md")
-# The sections that have a case of their own. The case `life` types all others.
+# These sections have their own test cases. The `life` case runs all the others.
 APART = VOLUMES, UNDO, NEW_CA = "Larger volumes", "Undoing a mistake", "Rotating the CA"
 UPGRADE = "helm upgrade a3 packaging/helm --reuse-values --wait"
 CA = "kubectl get secret a3-ca -o jsonpath='{.data}'"
 PODS = "kubectl get pods -l app.kubernetes.io/component=node -o jsonpath='{.items[*].metadata.uid}'"
 CLIENTS = 4
-# The pause of a client between two requests, and before it sends one again, in seconds.
+# How long a client waits between requests and before a retry, in seconds.
 PAUSE = 0.05
 
 
 class Shell:
-    """Types commands in a folder beside `packaging/`, with a kubectl that knows only the namespace of the check."""
+    """Runs commands in a directory that links to `packaging/`, with kubectl set to the test's namespace."""
 
     def __init__(self, folder: pathlib.Path, context: str, image: str) -> None:
         self.folder, self.image, self.namespace = folder, image, f"a3-check-{uuid.uuid4().hex[:6]}"
@@ -79,12 +79,12 @@ class Shell:
         say(f"  ok  {heading}")
 
     def old_chart(self) -> str:
-        """Unpacks the chart of 0.3.0, and returns its path."""
+        """Unpacks the 0.3.0 chart and returns its path."""
         self.run(f"git -C '{ROOT}' archive --prefix old/ {COMMITS['0.3.0']} packaging/helm grafana | tar -x")
         return "old/packaging/helm"
 
     def type_until(self, last: str, more: str = "") -> None:
-        """Types the next examples of the page. The last one has this text, and gets `more` options."""
+        """Runs the page's examples up to the one that contains `last`, and appends the options in `more` to that one."""
         while True:
             example, begin = self.examples.pop(0), time.monotonic()
             command = re.sub(r"registry\.example/a3-store:[\d.]+", self.image, example.command).replace(".default.", f".{self.namespace}.")
@@ -108,12 +108,12 @@ class Shell:
             except Failed:
                 return False
 
-        wait_until(f"{count} pods are the healthy members, and none has crashed", is_settled, 240, every=2)
+        wait_until(f"all {count} pods are healthy members, and none has crashed", is_settled, 240, every=2)
         say(f"  ok  {count} members")
 
 
 class Caller:
-    """A client of the service, or of one address."""
+    """An HTTPS client for the Kubernetes service or for a single address."""
 
     def __init__(self, shell: Shell, host: str = "", token: str = "") -> None:
         context = ssl.create_default_context(cafile=shell.folder / "ca.pem")
@@ -133,8 +133,8 @@ class Caller:
 
 
 class Load:
-    """Clients that add to one counter and store new keys. A request that fails is sent once more. Another thread asks each pod
-    for its cluster."""
+    """Clients that increment one counter and store new keys, retrying each failed request once. Another thread polls each pod
+    for its cluster ID."""
 
     def __init__(self, shell: Shell) -> None:
         self.shell, self.stopped = shell, threading.Event()
@@ -148,15 +148,15 @@ class Load:
             thread.start()
 
     def send(self, caller: Caller, *request: Any) -> Any:
-        first, body = caller.ask(*request)
-        if 200 <= first < 300:
+        status, body = caller.ask(*request)
+        if 200 <= status < 300:
             return body
-        self.repeated.append(str(first or body))
+        self.repeated.append(str(status or body))
         time.sleep(PAUSE)
-        second, again = caller.ask(*request)
-        if 200 <= second < 300:
-            return again
-        self.failed.append(f"{time.strftime('%X')} {request[:2]}: {first} {body}, then {second} {again}")
+        retry_status, retry_body = caller.ask(*request)
+        if 200 <= retry_status < 300:
+            return retry_body
+        self.failed.append(f"{time.strftime('%X')} {request[:2]}: {status} {body}, then {retry_status} {retry_body}")
         return None
 
     def work(self) -> None:
@@ -179,16 +179,16 @@ class Load:
                     self.clusters.add(index["cluster_id"])
 
     def prove(self) -> None:
-        check(all(thread.is_alive() for thread in self.threads), "the clients ran all the time")
+        check(all(thread.is_alive() for thread in self.threads), "the clients kept running throughout")
         self.stopped.set()
         for thread in self.threads:
             thread.join()
         requests, repeated = len(self.sums) + len(self.stored), dict(collections.Counter(self.repeated))
-        check(not self.failed, f"{requests:,} writes; sent again: {repeated}; failed twice: {self.failed[:5]}")
+        check(not self.failed, f"{requests:,} writes; retried: {repeated}; failed twice: {self.failed[:5]}")
         counter = int(Caller(self.shell).ask("GET", "/kv/counter?consistency=linearizable")[1])
-        check(sorted(self.sums) == list(range(1, counter + 1)), f"each addition counted once: {counter:,}")
+        check(sorted(self.sums) == list(range(1, counter + 1)), f"each increment was applied exactly once: {counter:,}")
         keys = {json.loads(line).get("key") for line in Caller(self.shell).ask("GET", "/export")[1].splitlines()}
-        check(keys >= set(self.stored), "each acknowledged key is there")
+        check(keys >= set(self.stored), "every acknowledged key is present")
         check(len(self.clusters) == 1, "there was never a second cluster")
 
 
@@ -226,7 +226,7 @@ def disaster(shell: Shell) -> None:
 @contextlib.contextmanager
 def namespace(folder: pathlib.Path) -> Iterator[Shell]:
     if not os.environ.get("A3_KUBE_CONTEXT"):
-        raise Skipped("A3_KUBE_CONTEXT names no test cluster")
+        raise Skipped("A3_KUBE_CONTEXT is not set to a test cluster")
     shell = Shell(folder, os.environ["A3_KUBE_CONTEXT"], os.environ.get("A3_IMAGE", "a3-store"))
     try:
         yield shell
@@ -238,7 +238,7 @@ def namespace(folder: pathlib.Path) -> Iterator[Shell]:
 
 
 def test_life(tmp_path: pathlib.Path) -> None:
-    """Restarts and scales while clients count and write. Then loses all volumes, and restores."""
+    """Restarts and scales the cluster under write load, then deletes all volumes and restores from a backup."""
     with namespace(tmp_path) as shell:
         shell.type_until("curl")
         changes(shell)
@@ -247,23 +247,23 @@ def test_life(tmp_path: pathlib.Path) -> None:
         has_operator = "servicemonitors" in shell.run("kubectl api-resources")
         shell.type_until("monitoring.alerts", more="" if has_operator else " --set monitoring.serviceMonitor=false,monitoring.alerts=false")
         scraper = Caller(shell, token=(shell.folder / "token").read_text().strip())
-        check(scraper.ask("GET", "/metrics")[0] == 200 and not shell.examples, "the token of Prometheus works, and the page is at its end")
+        check(scraper.ask("GET", "/metrics")[0] == 200 and not shell.examples, "the Prometheus token works, and every example has run")
 
 
 def test_rendered(tmp_path: pathlib.Path) -> None:
-    """A second rendering does not replace the CA, nor that of the chart of 0.3.0."""
+    """Rendering the chart again does not replace the CA, even one created by the 0.3.0 chart."""
     with namespace(tmp_path) as shell:
         apply = "helm template a3 {} --set image=unused --show-only templates/ca.yaml | kubectl apply -f -"
         for first in ("packaging/helm", shell.old_chart()):
             ca = shell.run(f"{apply.format(first)} >&2 && {CA}")
             for options in ("", " --server-side --force-conflicts"):
                 shell.refuses(apply.format("packaging/helm") + options, "field is immutable")
-            check(shell.run(CA) == ca, f"the CA of {first} stays")
+            check(shell.run(CA) == ca, f"the CA created by {first} is unchanged")
             shell.run("kubectl delete secret a3-ca")
 
 
 def test_new_ca(tmp_path: pathlib.Path) -> None:
-    """A new CA stays after a rollback, and no upgrade replaces a deleted one."""
+    """A rotated CA survives a rollback, and an upgrade refuses to regenerate a deleted CA."""
     with namespace(tmp_path) as shell:
         shell.type_until("curl")
         old_token = Caller(shell).token
@@ -278,7 +278,7 @@ def test_new_ca(tmp_path: pathlib.Path) -> None:
 
 
 def test_old_chart(tmp_path: pathlib.Path) -> None:
-    """A release of the chart of 0.3.0 is upgraded with its values, and rolled back."""
+    """A Helm release installed from the 0.3.0 chart can be upgraded with its existing values and rolled back."""
     with namespace(tmp_path) as shell:
         shell.run(f"helm install a3 {shell.old_chart()} --set image={shell.image},storage.size=1.5Gi --wait")
         del shell.examples[0]
@@ -290,7 +290,7 @@ def test_old_chart(tmp_path: pathlib.Path) -> None:
 
 
 def test_sizes(tmp_path: pathlib.Path) -> None:
-    """Larger volumes, and upgrades after `kubectl scale`."""
+    """Volumes can be expanded, and the release can be upgraded after `kubectl scale`."""
     with namespace(tmp_path) as shell:
         shell.type_until("curl")
         pods = shell.run(PODS)
@@ -309,13 +309,13 @@ def test_sizes(tmp_path: pathlib.Path) -> None:
             advice = shell.refuses(f"{UPGRADE} --set replicas=3", "upgrade again: ")
             shell.run(advice.partition("upgrade again: ")[2].splitlines()[0])
         shell.has_members(4)
-        check(len(json.loads(shell.run("helm history a3 -o json"))) == 3, "no refused upgrade has begun")
+        check(len(json.loads(shell.run("helm history a3 -o json"))) == 3, "the rejected upgrades left no Helm revisions")
         shell.run(f"{UPGRADE} --set replicas=3")
         shell.has_members(3)
 
 
 def test_majority(tmp_path: pathlib.Path) -> None:
-    """The last pod of three leaves the service, and returns with the others."""
+    """The last remaining pod of three is removed from the service until the others return."""
     with namespace(tmp_path) as shell:
         shell.type_until("curl")
         token = shell.run("kubectl exec a3-0 -- a3 token create prometheus --metrics").strip()
@@ -326,19 +326,19 @@ def test_majority(tmp_path: pathlib.Path) -> None:
             address = shell.run("kubectl get pod a3-1 --ignore-not-found -o jsonpath='{.status.podIP}'")
             return str(Caller(shell, address, token).ask("GET", "/metrics")[1]).count("a3_mesh_peer_connected{") if address else 0
 
-        wait_until("the restarted pod also reports the absent member, as A3NodeMissing needs it", lambda: peers() == 2, 180, every=2)
+        wait_until("the restarted pod reports the absent member, which A3NodeMissing relies on", lambda: peers() == 2, 180, every=2)
         shell.run("kubectl scale statefulset a3 --replicas 3")
         shell.has_members(3)
 
 
 def test_undo(tmp_path: pathlib.Path) -> None:
-    """A prefix returns from the backup, once, and no other key changes."""
+    """A prefix is restored from a backup exactly once, and no other key changes."""
     with namespace(tmp_path) as shell:
-        odd = 'odd "\\$(A3_HOST)'
-        paths = [f"/kv/{urllib.parse.quote(key)}" for key in ("config/deleted", "config/changed", "orders/1", odd)]
+        special_key = 'odd "\\$(A3_HOST)'
+        paths = [f"/kv/{urllib.parse.quote(key)}" for key in ("config/deleted", "config/changed", "orders/1", special_key)]
 
         def write(value: str) -> None:
-            check(all(Caller(shell).ask("PUT", path, value)[0] in (200, 201) for path in paths), f"all keys are {value}")
+            check(all(Caller(shell).ask("PUT", path, value)[0] in (200, 201) for path in paths), f"all keys are set to '{value}'")
 
         def values() -> str:
             return " ".join(
@@ -355,12 +355,15 @@ def test_undo(tmp_path: pathlib.Path) -> None:
         say(shell.run(preview))
         shell.refuses(restore.removesuffix(" --yes"), "--yes")
         shell.refuses(restore.replace(" a3 ", " a3/absent "), "/backups/absent")
-        check(values() == "404 new new new", "the preview and the refusals change nothing")
+        check(values() == "404 new new new", "the preview and the rejected commands change nothing")
         say(shell.run(restore))
-        check(values() == "old old new new", "only the prefix is back")
-        on_terminal = shlex.join(["packaging/restore", "-n", shell.namespace, "a3", "--prefix", odd, "--overwrite"])
+        check(values() == "old old new new", "only the prefix is restored")
+        on_terminal = shlex.join(["packaging/restore", "-n", shell.namespace, "a3", "--prefix", special_key, "--overwrite"])
         shell.run(f"echo y | script -qec {shlex.quote(on_terminal)} /dev/null")
-        check(values() == "old old new old", "on a terminal it asks, and a prefix may have any signs")
+        check(values() == "old old new old", "the script asks for confirmation in a terminal, and accepts special characters in a prefix")
         write("later")
         shell.run(f"{UPGRADE} && helm rollback a3 --wait")
-        check(values() == "later later later later" and "restore" not in shell.run("kubectl get jobs"), "no upgrade or rollback repeats it")
+        check(
+            values() == "later later later later" and "restore" not in shell.run("kubectl get jobs"),
+            "an upgrade or rollback does not repeat the restore",
+        )

@@ -1,4 +1,4 @@
-"""Mistakes and bad disks do not cost the last copy of a key, and the node says how to go on."""
+"""Operator mistakes and failing disks do not destroy the last copy of a key, and the node explains how to recover."""
 
 import contextlib
 import json
@@ -31,7 +31,7 @@ def exported(database: pathlib.Path) -> tuple[int, set[str]]:
 
 @pytest.mark.gate
 def test_stopped() -> None:
-    """The database of a killed or stopped node is exported without a change. So is the rest of a damaged one."""
+    """A killed or stopped node's database can be exported without modifying it, as can the intact part of a damaged one."""
     with Cluster(count=1, rf=1) as cluster:
         [node] = cluster.nodes
         database = pathlib.Path(node.data, "a3.db")
@@ -40,7 +40,7 @@ def test_stopped() -> None:
 
         def export_all(what: str) -> None:
             before = {file: file.read_bytes() for file in database.parent.iterdir()}
-            check(exported(database) == (0, KEYS), f"the export has all keys of a {what} node")
+            check(exported(database) == (0, KEYS), f"the export contains all keys of a {what} node")
             check({file: file.read_bytes() for file in database.parent.iterdir()} == before, "no file has changed")
 
         node.kill()
@@ -52,35 +52,35 @@ def test_stopped() -> None:
         for damaged in (content[:page], content[:page] + bytes(PAGE_BYTES) + content[page + PAGE_BYTES:]):
             database.write_bytes(damaged)
             code, keys = exported(database)
-            check(code == 1 and 0 < len(keys) < len(KEYS), f"without one page, the export has {len(keys)} keys, and fails")
+            check(code == 1 and 0 < len(keys) < len(KEYS), f"with a page missing, the export saves {len(keys)} keys and reports failure")
 
 
 def test_given_up() -> None:
-    """A node returns with REJOIN after a recovery. The command in its log brings its keys back."""
+    """A node rejoins with REJOIN after `a3 recover`, and logs a command that recovers its keys."""
     with Cluster(count=2, rf=1, REJOIN="true") as cluster:
         first, lost = cluster.nodes
         fill(first)
         lost.kill()
         run(program(), "recover", "--yes", "--host", first.url)
         lost.start()
-        wait_until("it names the command", lambda: "To read them: a3 " in lost.tail(100), 60)
+        wait_until("the node logs the export command", lambda: "To read them: a3 " in lost.tail(100), 60)
         lost.wait_ready()
-        wait_until("it has joined", lambda: first.ask("GET", "/cluster/change").status == 404, 60)
-        check(readable(first) < KEYS, "keys are missing")
+        wait_until("the node has rejoined", lambda: first.ask("GET", "/cluster/change").status == 404, 60)
+        check(readable(first) < KEYS, "some keys are missing before the import")
         run(program(), *lost.tail(1000).split("To read them: a3 ")[1].split('"')[0].split(), "old.ndjson", cwd=cluster.folder)
         note(run(program(), "import", "old.ndjson", "--host", first.url, cwd=cluster.folder))
-        check(readable(first) == KEYS, "all keys are back")
+        check(readable(first) == KEYS, "all keys are restored")
 
 
 def test_line_ends() -> None:
-    """A database opens whose schema came from a checkout with CRLF."""
+    """A database still opens if its schema came from a checkout with CRLF line endings."""
     with Cluster(count=1, rf=1) as cluster:
         [node] = cluster.nodes
         fill(node)
         node.stop()
         with contextlib.closing(sqlite3.connect(pathlib.Path(node.data, "a3.db"))) as database:
             database.executescript("PRAGMA writable_schema = ON; UPDATE sqlite_schema SET sql = replace(sql, char(10), char(13, 10))")
-        check(readable(node.start().wait_ready()) == KEYS, "all keys are there")
+        check(readable(node.start().wait_ready()) == KEYS, "all keys are readable")
 
 
 @contextlib.contextmanager
@@ -101,7 +101,7 @@ def on_bad_disk(node: Node) -> Iterator[None]:
 
 @pytest.mark.parametrize("count", [1, 3])
 def test_bad_page(count: int) -> None:
-    """One page returns EIO. A member sets its database aside, and an only member serves the other pages."""
+    """When reading a page fails with EIO, a node with peers sets its database aside, while a lone node serves the other pages."""
     with Cluster(count, rf=count) as cluster:
         node = cluster.nodes[0]
         folder = pathlib.Path(node.data)
@@ -111,16 +111,16 @@ def test_bad_page(count: int) -> None:
         (folder / "a3.db").write_bytes(b"unreadable".ljust(len(VALUE)).join(content.rsplit(VALUE, 1)))
         with on_bad_disk(node):
             keys = readable(node.start().wait_ready(300))
-            check("the disk cannot read a page" in node.tail(1000), "the node starts, and its log has the reason")
-            check(keys == KEYS if count > 1 else 0 < len(keys) < len(KEYS), f"it serves {len(keys)} keys")
+            check("the disk cannot read a page" in node.tail(1000), "the node starts and logs the read error")
+            check(keys == KEYS if count > 1 else 0 < len(keys) < len(KEYS), f"the node serves {len(keys)} keys")
             node.kill()
             [old] = folder.glob("a3.db.damaged-*[0-9]" if count > 1 else "a3.db")
             code, keys = exported(pathlib.Path(node.data, old.name))
-            check(code == 1 and keys, f"the export of {old.name} has {len(keys)} keys, and fails")
+            check(code == 1 and keys, f"the export of {old.name} saves {len(keys)} keys and reports failure")
 
 
 def test_replaced_ca() -> None:
-    """A node starts with another CA. Both sides say so, until the earlier file is back."""
+    """When a node starts with the wrong CA, both it and its peers report the problem until the original CA is restored."""
     with contextlib.closing(Cluster(rf=3)) as cluster:
         wrong = cluster.secure("wrong.pem")
         environment = {**os.environ, "CLUSTER_CA": str(cluster.start_for_load(is_secured=True))}
@@ -128,13 +128,22 @@ def test_replaced_ca() -> None:
         wait_until("the node remembers its CA", pathlib.Path(last.data, "ca-ids").exists, 30)
         last.stop()
         last.start(CLUSTER_CA=wrong)
-        wait_until("its readiness says why", lambda: b"no trusted connection to n1" in last.ask("GET", "/readyz?verbose").body, 30)
-        check("is not the CA of this node's cluster" in last.tail(100) and not last.ready(), "its log names the mistake")
+        wait_until(
+            "/readyz reports the untrusted connection",
+            lambda: b"no trusted connection to n1" in last.ask("GET", "/readyz?verbose").body,
+            30,
+        )
+        check("is not the CA of this node's cluster" in last.tail(100) and not last.ready(), "the node logs that its CA is wrong")
 
         def status() -> str:
             return str(run("sh", "-c", f'"$0" status --host {first.url} || true', program(), env=environment))
 
-        wait_until("a3 status at another member says why", lambda: "no trusted connection to n3" in status(), 60, every=1)
-        check(first.ready(), "that member stays ready")
+        wait_until(
+            "a3 status on another member reports the untrusted connection",
+            lambda: "no trusted connection to n3" in status(),
+            60,
+            every=1,
+        )
+        check(first.ready(), "the other member stays ready")
         cluster.restart(last)
-        check("trusted" not in status() and last.tail(1000).count("is not the CA") == 1, "with the earlier file, nothing is reported")
+        check("trusted" not in status() and last.tail(1000).count("is not the CA") == 1, "the errors stop once the original CA is restored")

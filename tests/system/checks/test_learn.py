@@ -1,8 +1,8 @@
-"""The console of an `a3 dev` cluster in a headless Chromium: timelines, faults, clients, lessons and challenges.
+"""The console of an `a3 dev` cluster in headless Chromium: timelines, faults, clients, lessons and challenges.
 
-With `--picture docs/images`, the case `views` first makes learn.png, console.png and console-timeline.png there.
+With `--picture docs/images`, the `views` case first saves learn.png, console.png and console-timeline.png there.
 
-Installs what tests/system/run console installs. Leaves screenshots under target/scripts/.
+Installs the same tools as the `console` check. Leaves screenshots under target/scripts/.
 """
 
 import argparse
@@ -23,7 +23,7 @@ from typing import Any, TypeAlias
 from browser import Browser, browsing, check_accessible, screenshot
 from cluster import ROOT, SETTINGS, Client, Cluster, Failed, adjacent_ports, check, debian, note, program, say, spawn, wait_until
 
-# Types of Playwright.
+# Playwright types.
 Page: TypeAlias = Any
 Locator: TypeAlias = Any
 
@@ -60,7 +60,7 @@ class Dev:
         return f"http://127.0.0.1:{self.port + node - 1}"
 
     def ask(self, request: dict[str, object], node: int = 1) -> Any:
-        """Returns the response to a request of the page, or None."""
+        """Sends a request to /dev as the console would. Returns the response, or None if the request fails."""
         with contextlib.closing(Client(self.port + node - 1, DEADLINE)) as client:
             answer = client.ask("POST", "/dev", json.dumps(request), {"Content-Type": "application/json"})
         return answer.json() if answer.ok else None
@@ -122,7 +122,7 @@ def inject(page: Page, node: int, fault: str) -> None:
 
 def healed(page: Page) -> None:
     press(page, "Heal all")
-    wait_until("no fault is left", lambda: page.locator(".faulty:visible, .line.cut:visible").count() == 0, DEADLINE)
+    wait_until("all faults are cleared", lambda: page.locator(".faulty:visible, .line.cut:visible").count() == 0, DEADLINE)
 
 
 def cut_off(page: Page, node: int) -> None:
@@ -131,7 +131,7 @@ def cut_off(page: Page, node: int) -> None:
 
 
 def drawn(page: Page, sentence: str) -> Locator:
-    """The events in the picture whose sentence matches this pattern."""
+    """Returns the timeline events whose description matches the pattern."""
     return page.locator(".stage:visible [data-event] > title", has_text=re.compile(sentence))
 
 
@@ -145,7 +145,7 @@ def request(page: Page, method: str, node: int = 1, level: str = "quorum") -> No
 
 
 def legible(page: Page, name: str) -> None:
-    """Checks the visible view on a phone and a laptop, dark and light."""
+    """Checks the current view at phone and laptop sizes, in dark and light mode."""
     for size in (PHONE, LAPTOP):
         page.set_viewport_size(size)
         for scheme in ("dark", "light"):
@@ -181,31 +181,31 @@ def has_case(page: Page, kind: str, operations: int) -> bool:
 
 
 def clients(page: Page) -> None:
-    say("A cut, and its end")
+    say("Cutting and restoring links")
     start_clients(page)
     way(page, "quorum").locator(".now", has_text="answered").wait_for()
     began = time.monotonic()
     line(page, "Cut", 1, 3).click()
     took = seconds_until(page.locator(".marks text", has_text="cut"), began)
-    note(f"a click cuts a link, and the table marks it after {took:.1f} s")
+    note(f"clicking a link cuts it, and the table marks the cut after {took:.1f} s")
     began = time.monotonic()
     line(page, "Cut", 2, 3).press("Enter")
     took = seconds_until(way(page, "quorum").locator(".now", has_text=re.compile("refused at .*n3")), began)
-    note(f"a key cuts the other link of n3, and the table shows refusals after {took:.1f} s")
+    note(f"pressing Enter cuts n3's other link, and the table shows rejected requests after {took:.1f} s")
     card(page, 3).get_by_text("n1 cannot tell a cut from a crash").wait_for()
-    check(page.locator("#view-network .host.running").count() == NODES, "n1 misses n3, and the picture shows that it runs")
+    check(page.locator("#view-network .host.running").count() == NODES, "the diagram shows n3 running although n1 cannot reach it")
     for kind, operations in (("old", 2), ("lost", 4)):
-        wait_until(f"the last case of '{kind}'", functools.partial(has_case, page, kind, operations), DEADLINE)
-    note("a click on a number shows its last case")
+        wait_until(f"the latest '{kind}' anomaly is shown", functools.partial(has_case, page, kind, operations), DEADLINE)
+    note("clicking an anomaly count shows the latest example")
     way(page, "quorum").locator(".latency", has_text=re.compile(r"\d m?s")).wait_for()
     legible(page, "network")
     began = time.monotonic()
     line(page, "Restore", 1, 3).click()
     took = seconds_until(way(page, "quorum").locator(".now", has_text="answered"), began)
-    note(f"a click restores a link, and the table shows answers after {took:.1f} s")
+    note(f"clicking a link restores it, and the table shows successful requests after {took:.1f} s")
     zeros = [way(page, "quorum").locator("button.old").inner_text(), way(page, "conditional").locator("button.lost").inner_text()]
-    check(zeros == ["0", "0"], f"quorum had no stale read, and a condition lost no addition {zeros}")
-    check(way(page, "add").locator("button.lost").inner_text() == "0", "the store lost no addition of its own")
+    check(zeros == ["0", "0"], f"quorum reads were never stale, and conditional writes lost no increments {zeros}")
+    check(way(page, "add").locator("button.lost").inner_text() == "0", "no server-side increment was lost")
     press(page, "Stop the clients")
 
 
@@ -215,7 +215,7 @@ def faults(page: Page) -> None:
     for name, shown in (("Fill disk", "disk full"), ("Freeze disk", "disk frozen")):
         inject(page, 3, name)
         wait_until(
-            f"n3 is {shown}",
+            f"n3's card shows '{shown}'",
             lambda shown=shown: page.request.put(page.url.partition("#")[0] + "kv/k") and shown in card(page, 3).inner_text(),
             DEADLINE,
         )
@@ -230,7 +230,7 @@ def faults(page: Page) -> None:
         picture.get_by_text(shown).first.wait_for()
         note(f"{name}: the picture shows '{shown}'")
     healed(page)
-    note("Heal all ends them")
+    note("'Heal all' clears every fault")
 
 
 def setup(page: Page) -> None:
@@ -239,11 +239,11 @@ def setup(page: Page) -> None:
     page.locator(".lessons a").first.click()
     slide = page.locator(".slide")
     slide.get_by_text("This cluster keeps two copies").wait_for()
-    check(slide.locator(".guess").count() == 0, "the page offers the third copy before any guess")
+    check(slide.locator(".guess").count() == 0, "the page offers to add a third replica before it asks a question")
     screenshot(page, "learn-setup.png")
     press(slide, "Change to three copies")
     slide.locator(".guess button").first.click()
-    check(passes(slide), "the button makes the change, and the first step passes")
+    check(passes(slide), "the button adds the replica, and the first step passes")
     screenshot(page, "learn-first-step.png")
     page.get_by_role("link", name="All lessons").click()
     page.locator("#tab-network").click()
@@ -260,13 +260,17 @@ def two_copies(page: Page, dev: Dev) -> None:
         return [one["acknowledged"] for one in dev.ask({"do": "ls"})["load"]["ways"]]
 
     before = counts()
-    wait_until("all ways count on", lambda: all(now > then + 3 for now, then in zip(counts(), before, strict=True)), DEADLINE)
-    note("each way that needs both copies fails for some keys, and works for others")
+    wait_until(
+        "every kind of client keeps making progress",
+        lambda: all(now > then + 3 for now, then in zip(counts(), before, strict=True)),
+        DEADLINE,
+    )
+    note("clients that need both replicas fail for some keys and succeed for others")
     screenshot(page, "learn-two-copies.png", full_page=True)
     press(page, "Heal, and keep three copies")
     page.get_by_text("This cluster keeps two copies of each key").wait_for(state="hidden")
     way(page, "add").locator(".now", has_text="answered").wait_for()
-    note("the button makes the third copy, and the clients start again")
+    note("the button adds a third replica, and the clients restart")
 
 
 def stale_read(page: Page) -> None:
@@ -286,21 +290,21 @@ def handoff(page: Page) -> None:
 def stepping(page: Page, dev: Dev) -> None:
     say("Stepping through a timeline")
     events = dev.ask({"do": "timeline", "key": "color"})["timeline"]["events"]
-    stale = next(at for at, event in enumerate(events) if event.get("anomaly") == "stale-read")
+    stale = next(index for index, event in enumerate(events) if event.get("anomaly") == "stale-read")
     sentence = page.locator(".sentences [aria-current]:visible")
     page.locator(".stage:visible").press("Home")
     for event in events[: stale + 1]:
         assert event["text"] in sentence.inner_text()
         page.keyboard.press("ArrowRight")
     page.keyboard.press("ArrowLeft")
-    check("stale read" in sentence.inner_text().lower(), "the arrow keys show each sentence, and the stale read is marked")
+    check("stale read" in sentence.inner_text().lower(), "the arrow keys step through the events, and the stale read is marked")
     legible(page, "stepping")
     page.keyboard.press("End")
     page.get_by_role("button", name="Live", pressed=True).wait_for()
 
 
 def conditions(page: Page) -> None:
-    say("Conditions, and a delete")
+    say("Conditional writes and a delete")
     condition = page.get_by_role("combobox", name="Condition")
     for label, status in (("if absent", "412"), ("if still green (v2)", "200"), ("if still green (v2)", "412")):
         condition.select_option(label=label)
@@ -319,11 +323,14 @@ def hostile(page: Page, dev: Dev) -> None:
     values = (HOSTILE.encode(), b"<style>", bytes(range(256)), "\x1b\u202e\uffff".encode(), b"x" * 2**20)
     for key in (HOSTILE.encode(), b"\xff\x01/%", b"k" * 1000):
         path = urllib.parse.quote(key, safe="")
-        check(all(page.request.put(f"{dev.url(1)}/kv/{path}", data=value).ok for value in values), "another client writes")
+        check(all(page.request.put(f"{dev.url(1)}/kv/{path}", data=value).ok for value in values), "another client stores the values")
         page.get_by_label("Recent keys").select_option(dev.ask({"do": "keys"})[0]["path"])
-        wait_until("its writes are drawn", lambda: drawn(page, RESPONSE).count() == len(values), DEADLINE)
+        wait_until("the other client's writes are drawn", lambda: drawn(page, RESPONSE).count() == len(values), DEADLINE)
         request(page, "Get")
-        check(page.locator("main :is(img, style, parsererror)").count() == 0 and not page.evaluate("window.hurt"), "they stay text")
+        check(
+            page.locator("main :is(img, style, parsererror)").count() == 0 and not page.evaluate("window.hurt"),
+            "keys and values are rendered as plain text",
+        )
         check_accessible(page, "a hostile key")
     page.get_by_role("textbox", name="Key", exact=True).fill("unknown")
     page.keyboard.press("Enter")
@@ -331,16 +338,16 @@ def hostile(page: Page, dev: Dev) -> None:
 
 
 def glossary(page: Page, dev: Dev) -> None:
-    say("Words")
+    say("Glossary")
     known = {name for entry in dev.ask({"do": "words"}) for name in (entry["word"], *entry["also"])}
     used = set(page.locator(".term").evaluate_all("terms => terms.map(term => term.dataset.word)"))
-    check(used and used <= known, f"the glossary has the page's {len(used)} words {used - known or ''}".rstrip())
+    check(used and used <= known, f"the glossary defines all {len(used)} terms on the page {used - known or ''}".rstrip())
     way(page, "quorum").locator(".term").focus()
-    check("quorum" in page.get_by_role("tooltip").inner_text(), "a word has a tooltip, also by keyboard")
+    check("quorum" in page.get_by_role("tooltip").inner_text(), "a term shows its tooltip on keyboard focus")
 
 
 def passes(slide: Locator) -> bool:
-    """Runs a step."""
+    """Runs a lesson step and returns whether it passed."""
     press(slide, "Run")
     slide.locator(".primary:enabled").wait_for()
     has_passed = bool(slide.locator(".primary").inner_text().startswith("Next"))
@@ -359,7 +366,10 @@ def lesson(page: Page, dev: Dev) -> None:
         page.get_by_text(f"Step {number} of").wait_for()
         question = step["question"]
         if question:
-            check(slide.get_by_role("button", name="Run", exact=True).is_disabled(), f"step {number} does not run before a guess")
+            check(
+                slide.get_by_role("button", name="Run", exact=True).is_disabled(),
+                f"step {number} cannot run until its question is answered",
+            )
             wrong = (question["answer"] + 1) % len(question["options"])
             slide.locator(".guess button").nth(wrong).click()
         check(passes(slide), f"step {number} passes")
@@ -372,11 +382,11 @@ def lesson(page: Page, dev: Dev) -> None:
             check(page.evaluate("!!document.activeElement.closest('.slide')"), "Next keeps the focus in the lesson")
     drawn(page, "stores").first.wait_for(state="attached")
     legible(page, "lesson")
-    check(any(step["question"] for step in text["steps"]), f"lesson {LESSON} ran with its question")
+    check(any(step["question"] for step in text["steps"]), f"lesson {LESSON} included a question")
 
 
 def own_node(page: Page, dev: Dev) -> None:
-    say("The page's own node ends")
+    say("Killing the node that serves the page")
     go(page, "network")
     inject(page, 1, "Kill")
     page.wait_for_url(f"{dev.url(2)}/#network")
@@ -390,24 +400,24 @@ def own_node(page: Page, dev: Dev) -> None:
     page.get_by_text("n3 is the last node").wait_for()
     inject(page, 1, "Start")
     page.locator("#view-network .host.running", has_text="n1").wait_for()
-    note("the page does not kill its last node, and starts another")
+    note("the page refuses to kill the last node, and can start another one")
 
 
 def plain_node(browser: Browser) -> None:
-    say("A node of a3 serve")
+    say("A node started with a3 serve")
     with Cluster(count=1, rf=1) as cluster:
         node, before = cluster.nodes[0], len(browser.asked)
         page = opened(browser, f"{node.url}/#learn")
         page.locator("article[aria-label='Node n1']").wait_for()
-        tabs, asked = page.get_by_role("tab").all_inner_texts(), [url for url in browser.asked[before:] if "/dev" in url]
+        tabs, dev_requests = page.get_by_role("tab").all_inner_texts(), [url for url in browser.asked[before:] if "/dev" in url]
         check(
-            tabs == ["Cluster", "Keys", "Healing", "Events"] and not asked,
-            f"its page has no further tab, and loads nothing more {asked or ''}".rstrip(),
+            tabs == ["Cluster", "Keys", "Healing", "Events"] and not dev_requests,
+            f"the console shows no dev tabs and loads no dev files {dev_requests or ''}".rstrip(),
         )
         paths = ["/dev", *(f"/console/dev/{name}" for name in os.listdir(os.path.join(ROOT, "console", "dev")))]
         statuses = {node.ask("GET", path, timeout=DEADLINE).status for path in paths}
         statuses.add(node.ask("POST", "/dev", b'{"do":"heal"}', {"Content-Type": "application/json"}, DEADLINE).status)
-        check(statuses == {404}, f"/dev and the {len(paths) - 1} files are not found {statuses}")
+        check(statuses == {404}, f"/dev and its {len(paths) - 1} files return 404 {statuses}")
         page.context.close()
 
 
@@ -419,7 +429,7 @@ def console_picture(page: Page, folder: str) -> None:
 
 
 def picture(page: Page, folder: str) -> None:
-    """The pauses fill the chart."""
+    """Takes the screenshot learn.png, pausing between faults so that the chart fills with data."""
     start_clients(page)
     page.wait_for_timeout(12_000)
     inject(page, 3, "Cut off")
@@ -442,7 +452,7 @@ def test_node_names() -> None:
         slide = page.locator(".slide")
 
         check(passes(slide), "the first step passes")
-        check(f"the first one, {proposer}," in slide.inner_text(), f"its explanation names {proposer}")
+        check(f"the first one, {proposer}," in slide.inner_text(), f"the step's explanation names {proposer}")
 
         press(slide, "Next")
         page.reload()
@@ -452,7 +462,7 @@ def test_node_names() -> None:
 
 
 def test_verdict() -> None:
-    """In a low window, a long step does not push the timeline's requests and their verdicts under the header."""
+    """In a short window, a long step does not push the timeline's requests and their verdicts under the header."""
     with dev_cluster("--rf", str(NODES)) as dev, browsing() as browser:
         page = opened(browser, f"{dev.url(1)}/#learn/8", viewport={"width": 1366, "height": 680})
         slide = page.locator(".slide")
@@ -465,12 +475,12 @@ def test_verdict() -> None:
             if step.get("question"):
                 screenshot(page, "learn-verdict.png")
                 header = page.locator(".top").bounding_box()
-                check(page.locator(".beside .stage").bounding_box()["y"] >= header["height"], "its timeline is below the header")
+                check(page.locator(".beside .stage").bounding_box()["y"] >= header["height"], "the timeline is below the header")
             slide.locator(".primary").click()
 
 
 def test_views(options: argparse.Namespace) -> None:
-    """Faults, clients and a lesson, and the move of the page to another node."""
+    """Faults, clients, a lesson, and the page's failover to another node."""
     if options.picture:
         debian("fonts-roboto-unhinted", "/usr/share/fonts/truetype/roboto")
         with dev_cluster("--rf", str(NODES)) as dev, browsing() as browser:
@@ -515,7 +525,7 @@ def test_timeline() -> None:
 
 
 def test_long_timeline() -> None:
-    """A long timeline stays legible, leads to an anomaly that is out of view, and can show all events."""
+    """A long timeline stays legible, can jump to an anomaly that is out of view, and can show all events."""
     with dev_cluster("--rf", str(NODES)) as dev, browsing(refusing="/dev") as browser:
         page = opened(browser, dev.url(1), viewport={"width": 1100, "height": 768})
         stale_read(page)
@@ -543,7 +553,7 @@ def test_long_timeline() -> None:
 
 
 def test_seven_nodes() -> None:
-    """The views stay legible, and their results fit into the window of a laptop."""
+    """With seven nodes, the views stay legible and their results fit on a laptop screen."""
     with dev_cluster("--rf", "5", nodes=7) as dev, browsing(refusing="/dev") as browser:
         page = opened(browser, dev.url(1))
         request(page, "Put")
@@ -573,7 +583,7 @@ def test_challenge(tmp_path: pathlib.Path) -> None:
         slide.get_by_text("trying again").wait_for()
         page.request.put(f"{dev.url(1)}/kv/mine", data="green")
         slide.get_by_role("button", name="All lessons").wait_for()
-        check(re.search(r"tr(y|ies):\nblue\n# after .*\ngreen", slide.inner_text()), "all tries of a waiting command are shown")
+        check(re.search(r"tr(y|ies):\nblue\n# after .*\ngreen", slide.inner_text()), "every attempt of a retried command is shown")
         drawn(page, "stores green").first.wait_for(state="attached")
         press(slide, "All lessons")
         page.get_by_role("link", name=next(one["title"] for one in dev.ask({"do": "lessons"}) if one["challenge"])).click()
@@ -594,7 +604,7 @@ def test_challenge(tmp_path: pathlib.Path) -> None:
 
 
 def stays_on_its_node(page: Page, dev: Dev) -> None:
-    """Tries everything that leads to another node, on a page that can reach only n1."""
+    """Tries every action that would navigate to another node, on a page that can reach only n1."""
     origin = page.url.partition("#")[0]
     page.locator("#tab-network").wait_for()
     go(page, "cluster")
@@ -623,7 +633,7 @@ def stays_on_its_node(page: Page, dev: Dev) -> None:
     wait_until("the step finishes", lambda: not dev.ask({"do": "ls"}, node=2)["step"]["running"], DEADLINE)
     dev.ask({"do": "start", "node": 1}, node=2)
     slide.get_by_role("button", name="Next lesson").wait_for()
-    check(page.url.startswith(origin) and len(page.context.pages) == 1, "the page stays, and the lesson continues")
+    check(page.url.startswith(origin) and len(page.context.pages) == 1, "the page stays on n1, and the lesson continues")
     page.context.close()
 
 
@@ -631,20 +641,20 @@ def test_forwarded(tmp_path: pathlib.Path) -> None:
     """With only one port forwarded, no link, button or lesson leaves the page."""
     debian("socat", "socat")
     with dev_cluster("--rf", str(NODES)) as dev, browsing() as browser, contextlib.ExitStack() as held:
-        say("Under another number")
+        say("One port forwarded to a different port number")
         port = adjacent_ports(1, held)
         tunnel = spawn(["socat", f"TCP-LISTEN:{port},bind=127.0.0.1,reuseaddr,fork", f"TCP:127.0.0.1:{dev.port}"], tmp_path / "log")
         held.callback(tunnel.terminate)
         wait_until("the tunnel is open", lambda: Dev(port).ask({"do": "ls"}), DEADLINE)
         stays_on_its_node(opened(browser, Dev(port).url(1)), dev)
 
-        say("Under its own number")
+        say("One port forwarded to the same port number")
         page = opened(browser, dev.url(1))
         for node in (2, 3):
             page.context.route(f"{dev.url(node)}/**", lambda route: route.abort("connectionrefused"))
         stays_on_its_node(page, dev)
 
-        say("With all ports")
+        say("All ports reachable")
         page = opened(browser, f"{dev.url(2)}/#cluster")
         page.locator("#tab-network").wait_for()
         page.locator("article[aria-label='Node n1'] a").click()

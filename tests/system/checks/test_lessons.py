@@ -85,11 +85,11 @@ def test_built_in() -> None:
 
 
 def test_ports(tmp_path: pathlib.Path) -> None:
-    """Lessons run while the default ports are taken, and never connect to their owner."""
+    """Lessons run while the default ports are taken, and never connect to the process that holds them."""
     debian("iproute2", "ip")
     debian("curl", "curl")
     if ctypes.CDLL(None).unshare(CLONE_NEWNET):
-        raise Skipped("this needs root, and namespaces")
+        raise Skipped("this needs root and namespace support")
     run("ip", "link", "set", "lo", "up")
     lesson = tmp_path / "lesson.md"
     lesson.write_text(LESSON_WITH_DEFAULT_PORTS)
@@ -106,7 +106,7 @@ def test_ports(tmp_path: pathlib.Path) -> None:
 
 
 def test_clients(tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Both client libraries find the lesson's cluster, and `a3` still knows n1 by its name."""
+    """Both client libraries find the lesson's cluster, and `a3` still refers to n1 by name."""
     monkeypatch.setenv("NODE_PATH", os.path.join(npm_with("undici", "undici@6.29.2"), "node_modules"))
     lesson = tmp_path / "lesson.md"
     lesson.write_text(LESSON_WITH_CLIENTS)

@@ -1,9 +1,9 @@
-"""Linters and type checkers for all that is not Rust, and the rules for dependencies.
+"""Runs the linters and type checkers for everything except Rust, and enforces the dependency policy.
 
-Files that are older than these checks are listed in `.ci/unchecked`. Take a file from the list when you rework it;
+Files that are older than these checks are listed in `.ci/unchecked`. Remove a file from the list when you rework it;
 never add one.
 
-With `--write-types`, it first writes `clients/js/types` from the JSDoc of the package.
+With `--write-types`, the check first regenerates `clients/js/types` from the package's JSDoc.
 """
 
 import argparse
@@ -24,7 +24,7 @@ pytestmark = pytest.mark.no_program
 
 UNCHECKED = pathlib.Path(ROOT, ".ci", "unchecked")
 CLIENTS = pathlib.Path(ROOT, "clients")
-# The modules in lib/ of the npm package whose declarations users need.
+# The modules in the npm package's lib/ whose declarations users need.
 PUBLIC_TYPES = ("errors.d.ts", "shapes.d.ts", "store.d.ts")
 ESLINT = """
 import js from "@eslint/js";
@@ -34,7 +34,7 @@ export default [js.configs.recommended, {languageOptions: {globals: {...globals.
 
 
 def sources() -> list[str]:
-    """Every script that git knows or would take, and that is not on the list."""
+    """Returns every file that is neither ignored by git nor listed in `.ci/unchecked`."""
     command = ["git", "ls-files", "--cached", "--others", "--exclude-standard"]
     listed = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, text=True, check=True)
     older = UNCHECKED.read_text().split()
@@ -53,7 +53,7 @@ def scripts(suffix: str, interpreter: bytes) -> list[str]:
 
 
 def test_python() -> None:
-    """ruff and mypy. The check `shops` has the types of the examples."""
+    """Runs ruff and mypy. The examples are type-checked by the `shops` check."""
     files = scripts(".py", b"python3")
     run(sys.executable, "-m", "ruff", "check", "--extend-select", "E501", "--cache-dir", os.path.join(WORK, "ruff"), *files, cwd=ROOT)
     mypy = (sys.executable, "-m", "mypy", "--cache-dir", os.path.join(WORK, "mypy"))
@@ -80,7 +80,7 @@ def test_format() -> None:
 
 
 def test_pages() -> None:
-    """Each command of a page can be pasted into zsh."""
+    """Every command in the documentation can be pasted into zsh."""
     unfit = ["a3 dev  # three nodes", "curl host/kv?limit=1", "pip install a[b]", 'echo "<!DOCTYPE html>"']
     fit = ["curl 'host/kv?limit=1' -d '# !a'", "echo $? host/#cluster"]
     assert unfit_to_paste("```console\n" + "".join(f"$ {line}\n" for line in unfit + fit) + "```") == unfit
@@ -99,14 +99,14 @@ def test_javascript() -> None:
 
 
 def test_types(options: argparse.Namespace) -> None:
-    """Checks the JSDoc of the npm package, that its declarations are current, and its tests against the declarations."""
+    """Type-checks the npm package's JSDoc and tests, and verifies that its declarations are up to date."""
     home = npm_with("types", "typescript@5.9.3", "@types/node@20.19.25", "@types/express-session@1.19.0", "keyv@5.6.0", "undici@6.29.2")
     tsc, stored = os.path.join(home, "node_modules", ".bin", "tsc"), CLIENTS / "js" / "types"
 
     def read(folder: pathlib.Path) -> dict[pathlib.Path, str]:
         return {file.relative_to(folder): file.read_text() for file in folder.rglob("*ts")}
 
-    with tempfile.TemporaryDirectory(dir=home) as folder:  # There, the copy finds the packages that it imports.
+    with tempfile.TemporaryDirectory(dir=home) as folder:  # In this directory, the copy can resolve its imports.
         shutil.copytree(CLIENTS / "js", folder, dirs_exist_ok=True, ignore=shutil.ignore_patterns("types", "node_modules"))
         run(tsc, cwd=folder)
         fresh = pathlib.Path(folder, "types")
@@ -129,21 +129,21 @@ def test_shell() -> None:
 
 
 def test_version() -> None:
-    """All files name the version of Cargo.toml."""
+    """The version number in every file matches Cargo.toml."""
     version = tomllib.loads(pathlib.Path(ROOT, "Cargo.toml").read_text())["workspace"]["package"]["version"]
     run(os.path.join(ROOT, "packaging", "set-version"), "--check", version)
 
 
 def tool(name: str, version: str) -> str:
-    """A program from PATH, or else from conda-forge."""
+    """Finds a program in PATH, or else installs it from conda-forge."""
     return shutil.which(name) or os.path.join(conda(f"{name}={version}"), name)
 
 
 def test_workflows() -> None:
-    """actionlint, for the workflows of GitHub."""
+    """Runs actionlint on the GitHub workflows."""
     run(tool("actionlint", "1.7.12"), cwd=ROOT)
 
 
 def test_dependencies() -> None:
-    """cargo-deny: the licences and sources of all crates are those of deny.toml."""
+    """cargo-deny verifies that deny.toml allows the license and source of every crate."""
     run(tool("cargo-deny", "0.19.0"), "--locked", "check", "licenses", "sources", cwd=ROOT)

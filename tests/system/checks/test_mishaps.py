@@ -40,7 +40,7 @@ def check_out_older_files(node: Path) -> None:
 @dataclass
 class Mishap:
     act: Callable[[Path], object]
-    # The advice to follow if the cluster refuses to start. Without one, it must start.
+    # The advice to follow if the cluster refuses to start. If there is none, the cluster must start.
     way_out: str | None = None
     loses_late_keys: bool = False
 
@@ -162,7 +162,7 @@ def move_back(nodes: list[Path]) -> None:
 
 @pytest.mark.parametrize("row", [pytest.param(row, marks=[pytest.mark.gate] if row in GATE else []) for row in ROWS])
 def test_mishaps(lab: Lab, row: str) -> None:
-    """The same action on one, two or all three nodes, after a clean stop or after `kill -9`."""
+    """Applies the same mishap to one, two or all three nodes, after a clean stop or after `kill -9`."""
     name, count, ending = row.split(":")
     mishap = MISHAPS[name]
     victims = lab.data_dirs()[: int(count)]
@@ -177,7 +177,7 @@ def test_mishaps(lab: Lab, row: str) -> None:
     is_ready = lab.start()
     aim(time.monotonic() - began < 10, f"a3 dev is ready or gives advice after {time.monotonic() - began:.1f} s")
 
-    # Older files over a cleanly stopped cluster are a deliberate rollback, and such a cluster has no log to remove.
+    # After a clean stop, restoring older files counts as a deliberate rollback, and there is no write-ahead log to remove.
     is_harmful = mishap.way_out is not None and (ending == "kill" or not mishap.loses_late_keys)
     assert is_ready == (not is_harmful or len(victims) == 1), lab.output
     was_rebuilt = "was moved aside" in lab.cluster.dev("logs", "--no-follow", "-n", "1000") if is_ready else False
@@ -240,7 +240,7 @@ def is_rebuilt(node: Node) -> bool:
 
 @pytest.mark.parametrize("peers", ["current", "0.6.0", "tls"])
 def test_killed_while_healing(peers: str, tmp_path: Path) -> None:
-    """One node without a database heals by itself, even if it is killed at random moments of that."""
+    """A node that has lost its database rebuilds it automatically, even if it is killed at random points along the way."""
     with contextlib.closing(Cluster()) as cluster:
         victim, *others = cluster.nodes
         if peers == "0.6.0":

@@ -1,4 +1,4 @@
-"""Every command during an outage: it works, or fails promptly with the cause and a way out that helps."""
+"""During an outage, every command either succeeds or fails promptly with the cause and a remedy that works."""
 
 import contextlib
 import json
@@ -19,9 +19,9 @@ from faults.network import Network
 
 PROMPT_SECONDS = 20
 KEYS = [f"k/{n:02}" for n in range(60)]
-# How `a3 status` announces that a kind of request fails.
+# The phrases that `a3 status` uses to report which kinds of requests fail.
 PLAIN, CONDITIONS, LISTINGS, WATCHES, BACKUPS = "reads and writes in", "conditional and linearizable", "listings", "watches", "backups"
-# Each command, and the announcement that predicts its failure. One with {key} runs for a key of each set of replicas.
+# Maps each command to the phrase that predicts its failure. Commands with {key} run once per replica set.
 PREDICTED = {
     "get {key}": PLAIN,
     "get {key} --consistency linearizable": CONDITIONS,
@@ -39,7 +39,7 @@ PREDICTED = {
     "health": PLAIN,
 }
 ALWAYS = ["where k/00", "ring", "events", "hints", "tombstones", "health --ready", "backup node.db", "ls --partial"]
-# These may go either way.
+# These commands may either succeed or fail.
 OTHERS = ["convergence", "repair --wait", "smoke", "bench --seconds 1 --warmup 0 --connections 2", "health --ok-to-stop n2",
           "import keys.ndjson", "restore before", "merge object {{}}", "delete object", "delete --prefix none/ --yes", "plan join n9",
           "status", "token ls", "token create app --admin"]
@@ -66,10 +66,10 @@ class Outage:
     down: list[Node]
     end: Callable[[], object]
     sample: list[str]
-    """A key of each set of replicas."""
+    """One key from each replica set."""
 
     def a3(self, command: str, seconds: float = PROMPT_SECONDS) -> tuple[bool, str]:
-        """Returns whether the command has succeeded at n1, and its output."""
+        """Runs a command against n1, and returns whether it succeeded along with its output."""
         node = self.cluster.nodes[0]
         words = [program(), *shlex.split(command), "--hosts" if command.startswith("bench") else "--host", node.url]
         with open("output", "w+") as output, subprocess.Popen(words, stdin=subprocess.DEVNULL, stdout=output, stderr=output) as child:
@@ -98,7 +98,7 @@ def stall_rebuild(network: Network, node: Node, source: Node) -> None:
     network.cut(node, [source])
 
     node.start()
-    wait_until(f"{node.name} rebuilds", lambda: b"is fetching its slots" in node.ask("GET", "/readyz?verbose").body, 120)
+    wait_until(f"{node.name} is rebuilding", lambda: b"is fetching its slots" in node.ask("GET", "/readyz?verbose").body, 120)
 
 
 @contextlib.contextmanager
@@ -144,18 +144,18 @@ def outage_of(scenario: Scenario) -> Iterator[Outage]:
 
 
 def faults_of_message(outage: Outage, command: str, text: str) -> Iterator[str]:
-    """A failure names a member that is down, and a way out. Advice that applies at once must help."""
+    """Yields the flaws in an error message, which must name a member that is down and suggest a remedy that works."""
     if not (any(node.name in text or f":{node.http}" in text for node in outage.down) and WAY_OUT.search(text)):
-        yield f"{command}: no cause or no way out: {text}"
+        yield f"{command}: the error lacks a cause or a remedy: {text}"
     if "--consistency one" in text and command.startswith("get") and not outage.a3(f"get {command.split()[1]} --consistency one")[0]:
         yield f"{command}: --consistency one does not help"
     if "ls --partial" in text and command not in ("ls", "status", "health"):
-        yield f"{command}: has the advice of ls: {text}"
+        yield f"{command}: gives advice that applies only to ls: {text}"
 
 
 @pytest.mark.parametrize("name", SCENARIOS)
 def test_commands(name: str) -> None:
-    """Each command works or explains itself, as `a3 status` predicts. What failed works once the members are back."""
+    """Each command succeeds or explains its failure, as `a3 status` predicts. Failed commands succeed after the outage."""
     faults: list[str] = []
     failed: list[str] = []
     with outage_of(SCENARIOS[name]) as outage:
@@ -176,7 +176,7 @@ def test_commands(name: str) -> None:
             note(f"{command}: {'starts' if works else text.splitlines()[0]}")
             if works:
                 if lost := served - outage.writable():
-                    faults.append(f"{command}: stops {len(lost)} keys")
+                    faults.append(f"{command}: makes {len(lost)} keys unavailable")
                 outage.a3("change --abort" if "will not finish" in text else "change --wait")
                 assert "no topology change" in outage.a3("change")[1].lower(), text
             elif not re.search("no effect|need 3 members", text):
@@ -191,14 +191,18 @@ def test_not_ready() -> None:
     """A member that is rebuilding replies to its peers, but counts as neither a replica nor a fallback."""
     with outage_of(SCENARIOS["rebuilding-2-copies"]) as outage:
         second = outage.cluster.nodes[1]
-        wait_until("health names n3", lambda: outage.a3("health")[1].startswith("degraded: n3 is not ready"), 30)
+        wait_until("a3 health reports that n3 is not ready", lambda: outage.a3("health")[1].startswith("degraded: n3 is not ready"), 30)
 
         works, text = outage.a3("leave n2 --yes")
         assert not works, text
         assert "wait for n3" in text
 
         second.kill()
-        wait_until("status names both", lambda: "unavailable: n2 is down or unreachable; n3 is not ready" in outage.a3("status")[1], 60)
+        wait_until(
+            "a3 status reports both n2 and n3",
+            lambda: "unavailable: n2 is down or unreachable; n3 is not ready" in outage.a3("status")[1],
+            60,
+        )
         text = outage.a3("status")[1]
         assert "fails: reads and writes in 256 of 256 slots" in text
         assert "a3 recover" in text
@@ -211,7 +215,7 @@ def test_not_ready() -> None:
 @pytest.mark.parametrize("name", [name for name in SCENARIOS if "dead" in name])
 @pytest.mark.parametrize("way", ["leave", "replace", "recover"])
 def test_advice(name: str, way: str) -> None:
-    """If the disks are lost, each command that `a3 status` advises heals the cluster. The others are refused."""
+    """If the disks are lost, each command that `a3 status` suggests heals the cluster. The others are refused."""
     with outage_of(SCENARIOS[name]) as outage:
         lost, served = outage.down[-1], outage.writable()
         is_advised = f"a3 {way}" in outage.a3("status")[1]
@@ -231,7 +235,7 @@ def test_advice(name: str, way: str) -> None:
 
 @pytest.mark.parametrize("dead", [0, 1, pytest.param(2, marks=pytest.mark.gate)])
 def test_backup(tmp_path: pathlib.Path, dead: int) -> None:
-    """With any one node of the default cluster dead, a backup succeeds and has the newest values."""
+    """With any one node of the default cluster dead, a backup succeeds and contains the newest values."""
     os.chdir(tmp_path)
     with Cluster(REQUEST_TIMEOUT="10s") as cluster:
         cluster.nodes.append(victim := cluster.nodes.pop(dead))

@@ -1,6 +1,6 @@
-"""Builds the Debian package, and tries it in a container with systemd: install, start, crash, upgrade, remove, purge.
+"""Builds the Debian package and tests it in a container with systemd: install, start, crash, upgrade, remove, purge.
 
-Needs root, and installs what it needs (Debian). A3_BINARY names a build to package.
+Needs root, and installs its dependencies from Debian. Set A3_BINARY to package an existing build.
 """
 
 import os
@@ -34,7 +34,7 @@ class Machine(Container):
         return os.path.lexists(self.path(path))
 
     def state(self, name: str) -> str:
-        """A property of the service."""
+        """Returns a property of the systemd service."""
         return self.run("systemctl", "show", "--value", "--property", name, "a3").strip()
 
     def wait_for(self, name: str, value: str, seconds: float = 20) -> None:
@@ -42,37 +42,37 @@ class Machine(Container):
             wait_until(name, lambda: self.state(name) == value, seconds)
         except Failed:
             log = self.run("journalctl", "--unit", "a3", "--no-pager", "--lines", "20")
-            raise Failed(f"{name} of the service is {self.state(name)}, and not {value}:\n{log}") from None
+            raise Failed(f"the service's {name} is {self.state(name)} instead of {value}:\n{log}") from None
 
     def check_value(self, after: str) -> None:
         value = self.run("a3", "get", "name")
-        check(value == "anas", f"{after}: the value is there")
+        check(value == "anas", f"{after}: the value is still readable")
 
 
 def check_installed(machine: Machine) -> None:
-    check(machine.run("id", "-un", "a3").strip() == "a3", "it is installed, and the service has its user")
+    check(machine.run("id", "-un", "a3").strip() == "a3", "the package is installed and has created the service user")
     check(machine.state("UnitFileState") == "disabled" and machine.state("ActiveState") == "inactive" and not machine.has(DATA),
-          "it is neither enabled nor started, so it bootstraps no cluster")
+          "the service is neither enabled nor started, so it does not bootstrap a cluster")
     verified = machine.run("systemd-analyze", "verify", "--man=no", UNIT)
-    about = [line for line in verified.splitlines() if "a3" in line]
-    check(not about, f"systemd-analyze verify has nothing to say about the unit {about}")
-    rated = machine.run("systemd-analyze", "security", "--no-pager", "a3")
-    exposure = float(re.findall(r"exposure level for a3\.service: ([0-9.]+)", rated)[0])
-    check(exposure <= EXPOSURE_MAX, f"systemd rates its exposure {exposure} (of 10; at most {EXPOSURE_MAX})")
+    problems = [line for line in verified.splitlines() if "a3" in line]
+    check(not problems, f"systemd-analyze verify reports no problems with the unit {problems}")
+    security_report = machine.run("systemd-analyze", "security", "--no-pager", "a3")
+    exposure = float(re.findall(r"exposure level for a3\.service: ([0-9.]+)", security_report)[0])
+    check(exposure <= EXPOSURE_MAX, f"systemd rates the unit's exposure at {exposure} out of 10 (limit: {EXPOSURE_MAX})")
     machine.run("bash", "-c", ". /usr/share/bash-completion/completions/a3 && complete -p a3")
-    check(machine.has("/usr/share/man/man1/a3.1.gz"), "it has completions for a shell, and a manual page")
+    check(machine.has("/usr/share/man/man1/a3.1.gz"), "the package includes shell completions and a man page")
 
 
 def check_service(machine: Machine) -> None:
-    """The service runs with all restrictions of its unit."""
+    """The service works with all the sandboxing options in its unit file."""
     with machine.path(ENV).open("a") as settings:
         settings.write("ZONE=here\n")
     machine.run("systemctl", "enable", "--now", "a3")
-    check(machine.state("StatusText") == "serves", "systemctl start returns when the node serves")
+    check(machine.state("StatusText") == "serves", "systemctl start returns once the node is ready")
     machine.run("a3", "put", "name", "anas")
     status = machine.run("a3", "status", "-o", "wide")
     row = next(line for line in status.splitlines() if line.startswith("n1"))
-    check("here" in row and "?" not in row, "a3 status shows all of the node, with the setting of a3.env")
+    check("here" in row and "?" not in row, "a3 status shows all of the node's details, including the zone from a3.env")
     machine.run("a3", "backup", "/tmp/n1.db")
     owner = machine.run("stat", "--format", "%U %a", DATA, f"{DATA}/a3.db").split()
     check(owner[:2] == ["a3", "750"] and owner[2] == "a3", "only the service's user can open the data")
@@ -80,35 +80,38 @@ def check_service(machine: Machine) -> None:
     machine.run("systemctl", "kill", "--kill-who", "main", "--signal", "KILL", "a3")
     machine.wait_for("NRestarts", "1")
     machine.wait_for("StatusText", "serves")
-    machine.check_value("killed, and started again by systemd")
+    machine.check_value("killed and restarted by systemd")
     machine.run("bash", "-c", f"echo WEIGHT=none >> {ENV}; systemctl restart a3; true")
     machine.wait_for("ActiveState", "failed")
     check(
         machine.state("ExecMainStatus") == "78" and machine.state("NRestarts") == "0",
-        "systemd does not repeat a start with a wrong setting",
+        "systemd does not restart a node that has an invalid setting",
     )
     machine.run("bash", "-c", f"sed -i /WEIGHT=none/d {ENV}; systemctl start a3")
 
 
 def check_upgrade(machine: Machine) -> None:
-    process = machine.state("MainPID")
+    old_pid = machine.state("MainPID")
     machine.run("dpkg", "--install", PACKAGE)
-    check(machine.state("MainPID") not in ("0", process), "an upgrade restarts the node")
+    check(machine.state("MainPID") not in ("0", old_pid), "an upgrade restarts the node")
     machine.wait_for("StatusText", "serves")
-    check("ZONE=here" in machine.path(ENV).read_text(), "its settings stay")
+    check("ZONE=here" in machine.path(ENV).read_text(), "the upgrade preserves the settings")
     machine.check_value("upgraded")
     machine.run("systemctl", "stop", "a3")
-    check(machine.state("Result") == "success", "it stops with exit code 0")
+    check(machine.state("Result") == "success", "the service stops with exit code 0")
 
 
 def check_removal(machine: Machine) -> None:
     machine.run("dpkg", "--remove", "a3-store")
-    check(not machine.has("/usr/bin/a3") and machine.has(f"{DATA}/a3.db") and machine.has(ENV), "removed: data and settings stay")
+    check(
+        not machine.has("/usr/bin/a3") and machine.has(f"{DATA}/a3.db") and machine.has(ENV),
+        "removing the package keeps the data and settings",
+    )
     machine.run("dpkg", "--install", PACKAGE)
     machine.run("systemctl", "start", "a3")
-    machine.check_value("installed again")
+    machine.check_value("reinstalled")
     machine.run("dpkg", "--purge", "a3-store")
-    check(not machine.has(DATA) and not machine.has("/etc/a3"), "purged: nothing stays")
+    check(not machine.has(DATA) and not machine.has("/etc/a3"), "purging the package deletes the data and settings")
 
 
 def test_package() -> None:
@@ -118,7 +121,7 @@ def test_package() -> None:
     package = build()
     found = subprocess.run(["lintian", "--allow-root", "--no-cfg", "--fail-on", "error,warning", package],
                            check=False, stdin=subprocess.DEVNULL, capture_output=True, text=True)
-    check(found.returncode == 0, f"lintian finds no error and no warning {found.stdout.strip()}{found.stderr.strip()[:500]}")
+    check(found.returncode == 0, f"lintian finds no errors or warnings {found.stdout.strip()}{found.stderr.strip()[:500]}")
     machine = Machine()
     try:
         machine.path(PACKAGE).write_bytes(package.read_bytes())

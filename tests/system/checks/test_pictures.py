@@ -1,4 +1,4 @@
-"""The timelines of programs that poll, lock and retry collapse their repetitions, and hide no other request.
+"""Timelines collapse the repeated requests of programs that poll, lock and retry, without hiding any other request.
 
 Leaves each picture and its JSON under target/scripts/, as picture-KEY.svg and picture-KEY.json.
 """
@@ -62,7 +62,7 @@ def count_lines_on_terminal(dev: DevCluster, key: str) -> int:
 
 
 def poll_through_partition(dev: DevCluster, key: str, levels: dict[str, str]) -> None:
-    """Polls each node at its consistency level, during a cut, a write and a heal."""
+    """Polls each node at its consistency level, while n3 is cut off, misses a write and is reconnected."""
     polls: list[str] = []
     done = threading.Event()
 
@@ -141,7 +141,7 @@ def test_lease(dev: DevCluster) -> None:
 
 @pytest.mark.parametrize("method", ["PATCH", "PUT"])
 def test_renewals(dev: DevCluster, method: str) -> None:
-    """The renewals of a lease collapse, as do the attempts of a rival."""
+    """Repeated lease renewals are collapsed, as are a rival's attempts to acquire the lease."""
     path = "/kv/renewed?ttl=60s"
     condition = acquire(dev, "n1", path, "ada")
     for _ in range(30):
@@ -153,7 +153,7 @@ def test_renewals(dev: DevCluster, method: str) -> None:
 
 
 def test_lost_updates(dev: DevCluster) -> None:
-    """All 100 requests of two racing clients are drawn, and a final read asks its replicas."""
+    """All 100 requests of two racing clients are drawn, as are the messages that a final read sends to the replicas."""
     assert dev.ask("n1", "PUT", "/kv/seats", "50").ok
     for _ in range(25):
         counts = [int(dev.ask("n1", "GET", "/kv/seats").body) for _ in range(2)]
@@ -168,7 +168,7 @@ def test_lost_updates(dev: DevCluster) -> None:
 
 
 def test_paxos_lesson(dev: DevCluster) -> None:
-    """The lesson on Paxos begins with a plain round, which no ballot of an earlier lesson disturbs."""
+    """The Paxos lesson begins with an uncontended round, unaffected by ballots from earlier lessons."""
     run(dev.binary, "learn", "--check", "--dir", str(dev.directory), "14", "17")
 
     key = json.loads(dev.dev("timeline", "-o", "json"))[0]["key"]

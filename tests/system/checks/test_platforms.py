@@ -1,6 +1,6 @@
-"""The program on other machines, as far as this one can imitate them.
+"""Tests the binary for other platforms, as far as cross-compilation and emulation allow.
 
-Each case builds the workspace once more. A target that rustup has not installed comes from conda-forge. Needs root.
+Each case rebuilds the workspace. A target that rustup has not installed comes from conda-forge. Needs root.
 """
 
 import contextlib
@@ -17,16 +17,16 @@ from packages import build
 from programs import MACOS, STATIC, cargo_with_zig
 
 ARM64, MAC = "aarch64-unknown-linux-gnu", "aarch64-apple-darwin"
-# The kernel hands programs with this header to qemu. The rule holds only in the user namespace that has mounted the file system.
+# The kernel runs binaries with this header under qemu. The rule applies only in the user namespace that mounted binfmt_misc.
 BINFMT = r":arm64:M:18:\xb7\x00::/usr/bin/qemu-aarch64:"
 EMULATED = ("unshare", "--map-root-user", "--mount", "sh", "-ec",
             'mount -t binfmt_misc none /proc/sys/fs/binfmt_misc; printf %s "$0" > /proc/sys/fs/binfmt_misc/register; exec "$@"', BINFMT)
-# The processor of a Raspberry Pi 4, and the pages of a Raspberry Pi 5.
+# Emulates the CPU of a Raspberry Pi 4 with the page size of a Raspberry Pi 5.
 QEMU = {"QEMU_LD_PREFIX": "/usr/aarch64-linux-gnu", "QEMU_CPU": "cortex-a72", "QEMU_PAGESIZE": "16384"}
 
 
 def prepare_rust(target: str) -> None:
-    """Sets the variables with which cargo builds for the target."""
+    """Sets the environment variables that Cargo needs to build for the target."""
     os.environ["A3_NATIVE_BINARY"] = program()
     os.environ.pop("A3_BINARY", None)
     if os.path.isdir(run("rustc", "--print", "target-libdir", "--target", target).strip()):
@@ -34,22 +34,22 @@ def prepare_rust(target: str) -> None:
     parts = ("rust", "rust-src", "rust-std-x86_64-unknown-linux-gnu", f"rust-std-{MAC}")
     os.environ["PATH"] = conda(*(f"{part}=1.96.0" for part in parts), "--no-deps") + ":" + os.environ["PATH"]
     if target != MAC:
-        # cargo builds the standard library, and Zig brings the start files of musl.
+        # Cargo builds the standard library, and Zig provides musl's startup files.
         os.environ.update(RUSTC_BOOTSTRAP="1", CARGO_UNSTABLE_BUILD_STD="std",
                           CARGO_TARGET_X86_64_UNKNOWN_LINUX_MUSL_RUSTFLAGS="-Clink-self-contained=no")
 
 
 def unpack(archive: pathlib.Path, folder: pathlib.Path) -> str:
-    """Returns the path of the program."""
+    """Unpacks and checks an archive, and returns the path of the binary."""
     run("tar", "-xzf", str(archive), "-C", str(folder), "--strip-components=1")
-    check((folder / "share/man/man1/a3.1").read_text() == run(program(), "manual"), f"{archive.name} has the manual")
-    check((folder / "share/zsh/site-functions/_a3").read_text().startswith("#compdef a3"), "and the completions")
+    check((folder / "share/man/man1/a3.1").read_text() == run(program(), "manual"), f"{archive.name} contains the man page")
+    check((folder / "share/zsh/site-functions/_a3").read_text().startswith("#compdef a3"), "the archive contains shell completions")
     return str(folder / "bin" / "a3")
 
 
 @pytest.mark.timeout(2 * 3600, func_only=True)
 def test_arm64(tmp_path: pathlib.Path) -> None:
-    """Under qemu, the ARM64 program passes `a3 smoke` and a lesson, and opens the released data."""
+    """Under qemu, the ARM64 binary passes `a3 smoke` and a lesson, and opens data written by earlier releases."""
     debian("qemu-user", "qemu-aarch64")
     debian("libc6-arm64-cross", QEMU["QEMU_LD_PREFIX"] + "/lib/libc.so.6")
     prepare_rust(ARM64)
@@ -60,7 +60,7 @@ def test_arm64(tmp_path: pathlib.Path) -> None:
         in_wheel, = (zipped.read(name) for name in zipped.namelist() if name.endswith(".data/scripts/a3"))
         in_npm, manifest = tar.extractfile("package/bin/a3"), tar.extractfile("package/package.json")
         assert in_npm and manifest and json.load(manifest)["cpu"] == ["arm64"]
-        check(in_wheel == in_npm.read() == pathlib.Path(a3).read_bytes(), "all three packages have the same program")
+        check(in_wheel == in_npm.read() == pathlib.Path(a3).read_bytes(), "all three packages contain the same binary")
     os.environ.update(QEMU, A3_BINARY=a3, REQUEST_TIMEOUT="10s")
     note(run(*EMULATED, a3, "dev", "--", a3, "smoke"))
     with contextlib.ExitStack() as held:
@@ -72,14 +72,14 @@ def test_arm64(tmp_path: pathlib.Path) -> None:
 def test_macos() -> None:
     """All targets of the workspace type-check for macOS."""
     prepare_rust(MAC)
-    # libproc generates its bindings only on a Mac. With this flag, it takes those that it ships for its docs.
+    # libproc generates its bindings only on a Mac. With this flag, it uses the ones that it ships for its docs.
     bindings = ("-Zprofile-rustflags", "--config", "profile.dev.package.libproc.rustflags = ['--cfg', 'docsrs']")
     cargo_with_zig("check", "--locked", "--workspace", "--all-targets", "--all-features", "--target", MAC, *bindings,
                    RUSTC_BOOTSTRAP="1", MACOSX_DEPLOYMENT_TARGET=f"{MACOS}.0")
 
 
 def test_static(tmp_path: pathlib.Path) -> None:
-    """The static program serves in a root that has nothing but its archive."""
+    """The static binary runs in a chroot that contains only the unpacked archive."""
     assert STATIC
     prepare_rust(STATIC)
     archive, = build("archive")
@@ -91,4 +91,4 @@ def test_static(tmp_path: pathlib.Path) -> None:
     node.wait_ready(60)
     note(run(*inside, "smoke", "--host", node.url))
     node.process.terminate()
-    check(node.exit_code() == 0, "in the empty root, a node passes `a3 smoke`, and stops in good order")
+    check(node.exit_code() == 0, "in the minimal chroot, a node passes `a3 smoke` and shuts down cleanly")

@@ -1,7 +1,7 @@
-"""Plain processes with the settings that people guess for Kubernetes: each guess works, or is refused with the setting that does.
+"""Simulates pods with plausible Kubernetes settings. Each configuration either works or fails with the setting to use instead.
 
-Each case has a network of its own. A pod has a host name, and a new address at each start. A private /etc/hosts is the DNS, and a
-case can leave it stale, as a cache does. Needs root.
+Each case runs in its own network namespace. A pod is a process with a host name, and gets a new address on every start. A private
+/etc/hosts stands in for DNS, and a case can leave it stale to simulate caching. Needs root.
 """
 
 import ctypes
@@ -30,11 +30,11 @@ class Pods:
     def __init__(self, **settings: str) -> None:
         debian("iproute2", "ip")
         if ctypes.CDLL(None).unshare(NEW_MOUNTS | NEW_NETWORK):
-            raise Skipped("this needs root, and namespaces")
+            raise Skipped("this needs root and namespace support")
         run("mount", "--make-rprivate", "/")
         run("ip", "link", "set", "lo", "up")
         run("ip", "route", "add", "local", "10.9.0.0/16", "dev", "lo")
-        # It ends with the namespace.
+        # The tmpfs mounted here disappears with the namespace.
         self.folder = pathlib.Path(tempfile.gettempdir(), "a3-pods")
         self.folder.mkdir(exist_ok=True)
         run("mount", "-t", "tmpfs", "tmpfs", str(self.folder))
@@ -50,14 +50,14 @@ class Pods:
             self.addresses[pod] = address = next(self.unused)
             if not is_dns_stale:
                 self.publish()
-            own = {"BIND_ADDR": address, "ADVERTISE_ADDR": address, "DATA_DIR": str(self.folder / f"data-{pod}")}
-            own |= {name: value.replace("$POD", f"a3-{pod}") for name, value in self.settings.items()}
-            env = {name: value for name, value in os.environ.items() if name not in SETTINGS} | own
+            pod_env = {"BIND_ADDR": address, "ADVERTISE_ADDR": address, "DATA_DIR": str(self.folder / f"data-{pod}")}
+            pod_env |= {name: value.replace("$POD", f"a3-{pod}") for name, value in self.settings.items()}
+            env = {name: value for name, value in os.environ.items() if name not in SETTINGS} | pod_env
             command = ["unshare", "--uts", "sh", "-c", 'echo "$1" > /proc/sys/kernel/hostname && exec "$0" serve', program(), f"a3-{pod}"]
             self.processes[pod] = spawn(command, self.folder / f"log-{pod}", env)
 
     def publish(self) -> None:
-        """Lets DNS return the current addresses. The file is written in place, and so never seems empty."""
+        """Publishes the current addresses in DNS. The file is overwritten in place so that readers never find it empty."""
         lines = "".join(f"{address} a3-{pod}.a3\n{address} a3\n" for pod, address in self.addresses.items())
         with open("/etc/hosts", "r+") as hosts:
             hosts.write(lines.ljust(1000, "\n"))
@@ -71,7 +71,7 @@ class Pods:
                 shutil.rmtree(self.folder / f"data-{pod}")
 
     def ask(self, pod: int, path: str, method: str = "GET", **headers: str) -> tuple[int, str, Any]:
-        """The status, the body and the headers of a response. The status is 0 if there is none."""
+        """Returns the status, body and headers of the response. The status is 0 if the pod does not respond."""
         connection = http.client.HTTPConnection(self.addresses[pod], 8001, timeout=10)
         try:
             connection.request(method, path, headers={name.replace("_", "-"): value for name, value in headers.items()})
@@ -96,7 +96,7 @@ class Pods:
         return text in self.ask(pod, "/readyz?verbose")[1]
 
     def are_one_cluster(self) -> bool:
-        """Whether all pods are ready, and are exactly the members of one cluster in which nothing moves."""
+        """Whether all pods are ready and form a single cluster, with no other members and no topology change in progress."""
         if any(self.ask(pod, "/readyz")[0] != 200 or self.ask(pod, "/cluster/change")[0] != 404 for pod in self.processes):
             return False
         views = [json.loads(self.ask(pod, "/cluster")[1]) for pod in self.processes]
@@ -112,7 +112,7 @@ class Pods:
 
 
 def test_service() -> None:
-    """SEEDS is the headless service: a cluster forms, finds itself at new addresses, and takes back an empty pod."""
+    """With the headless service as SEEDS, a cluster forms, survives address changes, and readmits a pod with an empty volume."""
     pods = Pods(SEEDS="a3:50051", CLUSTER_SIZE="3")
     pods.start(3, 0, 1, 2)
     pods.wait("three pods bootstrap a cluster, and a fourth joins", pods.are_one_cluster)
@@ -126,58 +126,73 @@ def test_service() -> None:
     check(pods.lock(0) == 412, "the lock is still held")
     pods.stop(0, 1, 2, wipe=True)
     pods.start(0, 1, 2)
-    pods.wait("three empty pods ask the fourth for their places", lambda: all(pods.says(pod, "another instance") for pod in range(3)))
+    pods.wait(
+        "three pods with empty volumes wait to replace their old instances",
+        lambda: all(pods.says(pod, "another instance") for pod in range(3)),
+    )
 
 
 def test_first_pod() -> None:
-    """SEEDS is pod 0, and CLUSTER_SIZE is 1: pod 0 bootstraps no second cluster after the loss of its volume."""
+    """With pod 0 as SEEDS and CLUSTER_SIZE=1, pod 0 does not bootstrap a second cluster after losing its volume."""
     pods = Pods(SEEDS="a3-0.a3:50051", ADVERTISE_ADDR="$POD.a3")
     pods.start(0, 1, 2)
-    pods.wait("pod 0 says why it waits", lambda: pods.says(0, "no seed other than itself"))
-    pods.wait("it bootstraps a cluster, and the others join", pods.are_one_cluster, 100)
+    pods.wait("pod 0 reports why it is waiting", lambda: pods.says(0, "no seed other than itself"))
+    pods.wait("pod 0 bootstraps a cluster, and the others join", pods.are_one_cluster, 100)
     check(pods.lock(0) == 201, "a lock is granted")
     pods.stop(0, wipe=True)
     pods.start(0, is_dns_stale=True)
     expiry = time.monotonic() + 30
-    pods.wait("DNS has its old address for 30 s", lambda: pods.are_one_cluster() or time.monotonic() > expiry)
+    pods.wait("DNS returns pod 0's old address for 30 s", lambda: pods.are_one_cluster() or time.monotonic() > expiry)
     pods.publish()
     pods.wait("pod 0 returns with an empty volume", pods.are_one_cluster, DOWN_FOR + 60)
     check(pods.lock(0) == 412, "the lock is not granted twice")
 
 
 def test_names() -> None:
-    """ADVERTISE_ADDR is the pod's name: a restarted pod is not ready while DNS has its old address."""
+    """With the pod's name as ADVERTISE_ADDR, a restarted pod is not ready while DNS still returns its old address."""
     pods = Pods(SEEDS="a3:50051", CLUSTER_SIZE="3", ADVERTISE_ADDR="$POD.a3")
     pods.start(0, 1, 2)
     pods.wait("a cluster forms", pods.are_one_cluster)
     pods.stop(2)
     pods.start(2, is_dns_stale=True)
-    pods.wait("pod 2 names those that do not reach it", lambda: pods.says(2, "is waiting for a connection from n1, n2"))
+    pods.wait("pod 2 lists the peers that cannot reach it", lambda: pods.says(2, "is waiting for a connection from n1, n2"))
     pods.publish()
-    pods.wait("it is ready once the cache has expired", pods.are_one_cluster)
+    pods.wait("pod 2 becomes ready once the DNS cache has expired", pods.are_one_cluster)
 
 
 def test_scaling() -> None:
-    """Scaling from 5 to 3 to 4: a pod that has left stays idle, and joins again with its kept volume."""
+    """When scaling from 5 pods to 3 and then 4, a pod that has left stays idle and later rejoins with its old volume."""
     pods = Pods(SEEDS="a3:50051", CLUSTER_SIZE="3", REJOIN="true", DRAIN_TIME="3s")
     pods.start(0, 1, 2, 3, 4)
-    pods.wait("five pods are a cluster", pods.are_one_cluster, 90)
+    pods.wait("five pods form a cluster", pods.are_one_cluster, 90)
     check(pods.lock(0) == 201, "a lock is granted")
-    check(pods.a3(0, "leave", "--above", "2", "--yes").wait(30) == 1 and pods.are_one_cluster(), "two members are too few, and none leaves")
+    check(
+        pods.a3(0, "leave", "--above", "2", "--yes").wait(30) == 1 and pods.are_one_cluster(),
+        "shrinking to two members is rejected, and no pod leaves",
+    )
     leaving = pods.a3(0, "leave", "--above", "3", "--yes")
 
     def drains() -> bool:
         is_ready, (status, _, headers) = pods.ask(4, "/readyz")[0] == 200, pods.ask(4, "/kv/lock")
         return not is_ready and status == 200 and headers.get("Connection") == "close"
 
-    pods.wait("a leaving pod still serves, but sends its clients away", drains)
-    check(leaving.wait(120) == 0, "a3 leave --above 3")
-    pods.wait("both stay alive", lambda: all(pods.says(pod, "has left") and pods.ask(pod, "/livez")[0] == 200 for pod in (3, 4)))
+    pods.wait("a leaving pod still serves requests, but closes client connections", drains)
+    check(leaving.wait(120) == 0, "a3 leave --above 3 succeeds")
+    pods.wait(
+        "both pods keep running after they have left",
+        lambda: all(pods.says(pod, "has left") and pods.ask(pod, "/livez")[0] == 200 for pod in (3, 4)),
+    )
     pods.stop(3, 4)
-    pods.wait("three pods are a cluster", pods.are_one_cluster)
+    pods.wait("three pods form a cluster", pods.are_one_cluster)
     pods.start(3)
     pods.wait("pod 3 joins again", pods.are_one_cluster, 60)
-    check(pods.lock(3) == 412 and (pods.folder / "data-3" / "a3.db.left").exists(), "it has the data, and its old database is aside")
+    check(
+        pods.lock(3) == 412 and (pods.folder / "data-3" / "a3.db.left").exists(),
+        "pod 3 serves the data and has set its old database aside",
+    )
     del pods.settings["REJOIN"]
     pods.start(4)
-    check(pods.processes[4].wait(30) == 78 and "REJOIN=true" in pods.log(4), "without REJOIN, a pod that has left names that setting")
+    check(
+        pods.processes[4].wait(30) == 78 and "REJOIN=true" in pods.log(4),
+        "without REJOIN, a pod that has left exits and suggests that setting",
+    )

@@ -1,6 +1,6 @@
-"""The nginx of docs/proxies.md, and commands with several addresses, while a node fails.
+"""Tests failover with the nginx configuration in docs/proxies.md, and with CLI commands that are given several addresses.
 
-The cluster has a network of its own, with the addresses of the page. Only the folder of the certificates differs. Needs root.
+The cluster runs in its own network namespace with the documented addresses. Only the certificate directory differs. Needs root.
 """
 
 import contextlib
@@ -20,7 +20,7 @@ from cluster import Answer, Client, Cluster, Failed, Node, aim, check, debian, p
 from faults.network import Network
 from faults.sick import frozen
 
-# A request that waits for the failed node does not end within this time.
+# A request that is stuck on the failed node exceeds this timeout.
 SECONDS = 20
 LARGE = bytes(range(256)) * 16_384
 EXPORTED_BYTES = 200_000
@@ -28,7 +28,7 @@ WORKERS = 6
 
 
 class Proxy:
-    """A kept connection to nginx."""
+    """A persistent connection to nginx."""
 
     def __init__(self, cluster: Cluster) -> None:
         context = ssl.create_default_context(cafile=os.path.join(cluster.folder, "fullchain.pem"))
@@ -43,7 +43,7 @@ class Proxy:
         return response
 
     def ask(self, method: str, path: str, body: bytes | None = None, headers: dict[str, str] | None = None, status: int = 0) -> Answer:
-        """Fails unless the response is a success, or has this status."""
+        """Sends a request, and fails unless it returns `status` or, by default, any success status."""
         response = self.open(method, path, body, headers)
         answer = Answer(response.status, response.headers, response.read())
         if not (answer.status == status if status else answer.ok):
@@ -52,12 +52,12 @@ class Proxy:
 
 
 class Worker(Proxy):
-    """Counts, writes, reads and locks, and never retries."""
+    """A client that increments, writes, reads and locks keys without ever retrying."""
 
     rounds = 0
 
-    def work(self, name: str, over: threading.Event) -> None:
-        while not over.wait(0.05):
+    def work(self, name: str, stopped: threading.Event) -> None:
+        while not stopped.wait(0.05):
             count = self.ask("PATCH", f"/kv/{name}/count?add=1").json()["value"]
             self.ask("PUT", f"/kv/{name}/copy", b"%d" % count)
             copy = int(self.ask("GET", f"/kv/{name}/copy").body)
@@ -65,7 +65,7 @@ class Worker(Proxy):
             self.ask("DELETE", f"/kv/{name}/lock", headers={"If-Match": lock.headers["ETag"]})
             self.rounds += 1
             if not count == copy == self.rounds:
-                raise Failed(f"{name} has added {self.rounds} times, its counter is {count}, and the copy is {copy}")
+                raise Failed(f"{name} made {self.rounds} increments, but its counter is {count}, and the copy is {copy}")
 
 
 @contextlib.contextmanager
@@ -109,17 +109,17 @@ def failing(fault: str, network: Network, cluster: Cluster, node: Node) -> Itera
 
 
 def long_requests(cluster: Cluster) -> float:
-    """Returns the longest time until a response began, without the long poll."""
+    """Sends large and long-lived requests. Returns the longest time to first byte, excluding the long poll."""
     proxy, watcher = Proxy(cluster), Proxy(cluster)
     watch = watcher.open("GET", "/watch?prefix=large")
     Proxy(cluster).ask("GET", "/kv/absent?wait=2s", status=404)
     proxy.ask("PUT", "/kv/large", LARGE)
     wait_until("the watch reports the upload", lambda: b'"large"' in watch.readline(), SECONDS, every=0)
     check(proxy.ask("GET", "/kv/large").body == LARGE, "a long poll, an upload of 4 MiB and a watch work")
-    # Without the large value, for which a debug build on a busy machine needs more than the timeout of a page.
+    # Exclude the large value, because a debug build on a busy machine cannot export it within the page timeout.
     proxy.ask("PUT", "/kv/exported", LARGE[:EXPORTED_BYTES])
     export = proxy.ask("GET", "/export?prefix=exported").body
-    check(len(export) > EXPORTED_BYTES and proxy.ask("POST", "/import", export).json()["complete"], "so do an export and an import")
+    check(len(export) > EXPORTED_BYTES and proxy.ask("POST", "/import", export).json()["complete"], "an export and an import succeed")
     return max(proxy.slowest, watcher.slowest)
 
 
@@ -127,20 +127,24 @@ def commands(cluster: Cluster, first: Node) -> None:
     hosts = ",".join(node.url for node in (first, *cluster.others(first)))
     variables = {"A3_HOST": hosts, "A3_TOKEN": str(Client.token)}
     printed = [run(program(), verb, "by-command", env=variables).strip() for verb in ("add", "get")]
-    check(printed == ["1", "1"], "commands whose first address is that node use another one")
+    check(printed == ["1", "1"], "commands fail over when their first address is the faulty node")
 
 
 @pytest.mark.parametrize("fault", ["killed", "paused", "cut", "frozen", "dropping"])
 def test_one_node(fault: str, request: pytest.FixtureRequest) -> None:
-    """No request fails, and each addition counts once, also after the node has returned."""
+    """While one node fails and recovers, no request fails and each increment is applied exactly once."""
     with behind_nginx() as (network, cluster), ThreadPoolExecutor(WORKERS + 1) as threads:
         victim = cluster.nodes[request.config.getoption("seed") % 3]
-        workers, over = [Worker(cluster) for _ in range(WORKERS)], threading.Event()
-        running = [threads.submit(worker.work, f"worker{number}", over) for number, worker in enumerate(workers)]
+        workers, stopped = [Worker(cluster) for _ in range(WORKERS)], threading.Event()
+        running = [threads.submit(worker.work, f"worker{number}", stopped) for number, worker in enumerate(workers)]
 
         def wait_for_rounds() -> None:
             goal = max(worker.rounds for worker in workers) + 5
-            wait_until("the workers go on", lambda: any(one.done() for one in running) or all(one.rounds >= goal for one in workers), 90)
+            wait_until(
+                "the workers make progress",
+                lambda: any(one.done() for one in running) or all(one.rounds >= goal for one in workers),
+                90,
+            )
 
         try:
             wait_for_rounds()
@@ -152,23 +156,26 @@ def test_one_node(fault: str, request: pytest.FixtureRequest) -> None:
             cluster.wait_ready()
             wait_for_rounds()
         finally:
-            over.set()
+            stopped.set()
         for one in running:
             one.result()
         counts = [int(worker.ask("GET", f"/kv/worker{number}/count").body) for number, worker in enumerate(workers)]
-        check(counts == [worker.rounds for worker in workers], f"{victim.name} {fault}: each of {sum(counts)} additions counts once")
+        check(counts == [worker.rounds for worker in workers], f"{victim.name} {fault}: each of {sum(counts)} increments is applied once")
         for kind, seconds in (("short", max(worker.slowest for worker in workers)), ("long", slowest)):
             aim(seconds < 3, f"the slowest response to a {kind} request began after {seconds:.2f} s")
 
 
 def test_no_majority() -> None:
-    """The last node serves what it can, and errors do not make nginx give it up."""
+    """The last remaining node serves what it can, and its errors do not cause nginx to mark it as down."""
     with behind_nginx() as (_, cluster):
         proxy = Proxy(cluster)
         for node in cluster.nodes[1:]:
             node.kill()
         for value in (b"1", b"2", b"3"):
-            check(proxy.ask("PATCH", "/kv/n?add=1", status=504).outcome == "unknown", "a write that nginx has repeated is unknown")
+            check(
+                proxy.ask("PATCH", "/kv/n?add=1", status=504).outcome == "unknown",
+                "a write that nginx has retried reports an unknown outcome",
+            )
             proxy.ask("GET", "/kv/k", status=503)
             proxy.ask("PUT", "/kv/k?consistency=one", value)
             check(proxy.ask("GET", "/kv/k?consistency=one").body == value, "consistency=one works")

@@ -1,4 +1,4 @@
-"""The tests of clients/python, on the installed package. `client-examples` runs those of version 0.3.0."""
+"""Runs the tests in clients/python against the installed package. The `client-examples` check runs the 0.3.0 tests."""
 
 import os
 import pathlib
@@ -20,16 +20,16 @@ def run_tests(folder: pathlib.Path, *chosen: str) -> None:
 
 @pytest.mark.gate
 def test_calls(tmp_path: pathlib.Path) -> None:
-    """The calls of the blocking and the async client, close, fork, and the cache for Django."""
+    """Tests the blocking and async client APIs, closing, forking, and the Django cache backend."""
     run_tests(tmp_path, "test_calls.py", "test_lifetimes.py", "test_released.py", "test_django.py", "test_applications.py",
               "-k", "not new_project and not topology_change")
 
 
 def test_held_writes(tmp_path: pathlib.Path) -> None:
-    """The writes that follow a lost response, frozen clocks, and slow uploads."""
+    """Writes issued after a lost response, frozen clocks, and slow uploads."""
     run_tests(tmp_path, "test_held_writes.py", "test_busy_key.py")
 
 
 def test_faults(tmp_path: pathlib.Path) -> None:
-    """Calls, locks and mirrors of both clients under each fault of `a3 dev`, and the login to a new Django project."""
+    """Tests both clients' calls, locks and mirrors under every `a3 dev` fault, and logs in to a new Django project."""
     run_tests(tmp_path, "test_faults.py", "test_django.py", "test_applications.py")

@@ -1,13 +1,13 @@
-"""The pages of docs/recipes/, typed as they stand, with the real ccache, pip, fsspec, curl and Chromium.
+"""Runs the commands in docs/recipes/ verbatim, with the real ccache, pip, fsspec, curl and Chromium.
 
     tests/system/run recipes                 on an open cluster, on a secured one, and with a node dead
     tests/system/run recipes secured         on one of the clusters
-    tests/system/run recipes build-cache     the commands of one page
+    tests/system/run recipes build-cache     the commands on one page
 
 sccache, Gradle and OpenTofu come from PATH, or else from conda-forge.
 
-Each cluster has three copies and a network of its own, without a route out. So the addresses are those of the pages, and no
-program reaches its maker. The secured nodes take a client for one on another machine, unless it calls localhost.
+Each cluster has three replicas and runs in an isolated network namespace, so it can use the documented addresses and no tool
+can reach the internet. Secured nodes treat every client as remote unless it connects to localhost.
 
 Needs root.
 """
@@ -27,7 +27,7 @@ from recipes.reader import RECIPES, Reader
 
 INDEX = "README.md"
 STATE = "The backend"
-# The headings whose program comes from conda-forge, with its package. Debian's sccache has no WebDAV.
+# The command and package for each section whose tool comes from conda-forge. Debian's sccache lacks WebDAV support.
 FROM_CONDA = {"sccache": ("sccache", "sccache"), "Gradle": ("gradle", "gradle"), STATE: ("tofu", "opentofu")}
 FROM_DEBIAN = ("ccache", "curl", "ffmpeg", "gcc", "jq", "openssl")
 # For each cache: a build with a miss and then a hit, and the line that shows the hit.
@@ -56,7 +56,7 @@ WHEEL = {
 
 
 def install(folder: pathlib.Path, headings: list[str]) -> dict[str, str]:
-    """Installs the programs, and returns the variables with which a shell finds them."""
+    """Installs the tools, and returns the environment variables that a shell needs to find them."""
     for package in FROM_DEBIAN:
         debian(package, package)
     install_chromium()
@@ -80,7 +80,7 @@ def install(folder: pathlib.Path, headings: list[str]) -> dict[str, str]:
 
 
 def create_samples(folder: pathlib.Path) -> None:
-    """The files that a reader brings."""
+    """Creates the sample files that the recipes assume the reader has."""
     folder.mkdir()
     with zipfile.ZipFile(folder / "hello-1.0-py3-none-any.whl", "w") as wheel:
         for name, text in WHEEL.items():
@@ -105,14 +105,14 @@ class Recipe:
         create_samples(self.samples)
 
     def cluster(self) -> Cluster:
-        """Nodes at the addresses of the pages. They are not started yet."""
+        """Returns a cluster that uses the documented addresses and has not been started yet."""
         cluster = Cluster(rf=3, REQUEST_TIMEOUT="10s", **self.settings)
         for node in cluster.nodes:
             node.http = 8000 + node.num
         return cluster
 
     def follow(self, cluster: Cluster, start: str) -> None:
-        """Follows each heading in a shell of its own, after the heading `start` of the index."""
+        """Runs each section in its own shell, after running the `start` section of the index page."""
         for number, heading in enumerate(self.headings):
             home, begin = pathlib.Path(cluster.folder, f"reader{number}"), time.monotonic()
             shutil.copytree(self.samples, home)
@@ -138,7 +138,7 @@ def read_only(heading: str, reader: Reader, node: Node) -> None:
 
 
 def continue_after(heading: str, reader: Reader, node: Node) -> None:
-    """Tries what a page promises in its prose."""
+    """Tests the claims that a page makes outside its code blocks."""
     if heading == STATE:
         states.two_at_once(reader, node)
         states.broken_lock(reader, node)
@@ -165,13 +165,13 @@ def recipe(request: pytest.FixtureRequest, tmp_path: pathlib.Path) -> Recipe:
 
 
 def test_open(recipe: Recipe) -> None:
-    """An open cluster."""
+    """The recipes work on an unsecured cluster."""
     with Network(), recipe.cluster() as cluster:
         recipe.follow(cluster, "An open cluster")
 
 
 def test_secured(recipe: Recipe) -> None:
-    """A secured cluster, with HTTPS and a token for the prefixes of the recipes."""
+    """The recipes work on a secured cluster, with HTTPS and a token limited to their prefixes."""
     with Network():
         cluster = recipe.cluster()
         try:
@@ -191,7 +191,7 @@ def test_secured(recipe: Recipe) -> None:
 
 
 def test_dead(recipe: Recipe) -> None:
-    """One of three nodes is killed."""
+    """The recipes work while one of three nodes is down."""
     with Network(), recipe.cluster() as cluster:
         cluster.nodes[-1].kill()
         recipe.follow(cluster, "An open cluster")

@@ -1,4 +1,4 @@
-"""What each release stored still opens, and what it offered still exists. The files are in tests/released/."""
+"""Data from every release is still readable, and every released interface still exists. The fixtures are in tests/released/."""
 
 import base64
 import csv
@@ -13,7 +13,7 @@ from cluster import Client, Cluster, Failed, Node, check, program, run, say, wai
 from faults.healing import in_step
 from release import Release, record, since
 
-# The problem codes of the releases. Their interface files do not list them.
+# The problem codes of earlier releases, which their interface files do not list.
 PROBLEMS = [
     "bad-request", "bad-key", "bad-parameters", "bad-body", "bad-line", "cross-site", "no-such-key", "no-such-page",
     "no-such-operation", "no-such-member", "no-such-change", "method-not-allowed", "body-timeout", "conflict",
@@ -33,7 +33,7 @@ REPLACED_SECONDS = 60 + 60
 
 
 def same_records(node: Node, expected: dict[bytes, dict[str, Any]], what: str) -> None:
-    """Each key has its value, ETag, type and expiry."""
+    """Checks that each key has the expected value, ETag, content type and expiry time."""
     client, wrong = Client(node.http), []
     for key, wanted in expected.items():
         found = record(client, key)
@@ -42,7 +42,7 @@ def same_records(node: Node, expected: dict[bytes, dict[str, Any]], what: str) -
             wrong.append(f"{key[:40]!r}: {', '.join(changed)}")
     if wrong:
         raise Failed("\n    ".join([f"{what}: {len(wrong)} of {len(expected)} keys have changed at {node.name}", *wrong[:5]]))
-    say(f"  ok  {what}: {len(expected)} keys are as they were at {node.name}")
+    say(f"  ok  {what}: {len(expected)} keys are unchanged on {node.name}")
 
 
 def released_cluster(release: Release) -> Cluster:
@@ -59,20 +59,20 @@ def converge(cluster: Cluster) -> None:
 
 @pytest.mark.gate
 def test_directories(release: Release) -> None:
-    """The released data directories start as their cluster, with every record."""
+    """A cluster starts from a release's data directories with its identity and every record intact."""
     expected = release.expected()
     with released_cluster(release) as cluster:
         same_records(cluster.nodes[0], expected, "released directories")
         for node in cluster.nodes:
             with open(os.path.join(release.path(f"node{node.num}"), "identity")) as file:
                 instance = json.load(file)["instance"]
-            check(node.ask("GET", "/").json()["instance"] == instance, f"{node.name} is the instance that it was")
+            check(node.ask("GET", "/").json()["instance"] == instance, f"{node.name} keeps its instance ID")
         converge(cluster)
         etags_guard(cluster, expected)
 
 
 def test_node_backup(release: Release) -> None:
-    """A node of the released cluster is lost, and is restored from the released backup."""
+    """A lost node is restored from a node backup made by an earlier release."""
     expected = release.expected()
     with released_cluster(release) as cluster:
         lost, *others = cluster.nodes
@@ -92,7 +92,7 @@ def test_node_backup(release: Release) -> None:
 @pytest.mark.gate
 @pytest.mark.parametrize("release", since("0.3.0"), indirect=True)
 def test_cluster_backup(release: Release) -> None:
-    """The released backup of a whole cluster fills a new one."""
+    """A cluster backup made by an earlier release can be restored into a new cluster."""
     with Cluster(rf=2, REQUEST_TIMEOUT="10s") as cluster:
         run(program(), "restore", release.path("cluster-backup"), "--host", cluster.nodes[0].url)
         # The release wrote more keys after this backup.
@@ -102,19 +102,19 @@ def test_cluster_backup(release: Release) -> None:
 
 
 def etags_guard(cluster: Cluster, expected: dict[bytes, dict[str, Any]]) -> None:
-    """A released ETag lets one write pass, and no second one."""
+    """Checks that an ETag issued by an earlier release permits exactly one conditional write."""
     locks = {key.decode(): answer["etag"] for key, answer in expected.items() if key.startswith(b"lock/")}
-    for turn, (key, etag) in enumerate(locks.items()):
-        node = cluster.nodes[turn % len(cluster.nodes)]
+    for index, (key, etag) in enumerate(locks.items()):
+        node = cluster.nodes[index % len(cluster.nodes)]
         statuses = [node.put(key, b"changed", {"If-Match": etag}).status for _ in range(2)]
         if statuses != [200, 412]:
             raise Failed(f"{key}: two writes with If-Match: {etag} returned {statuses}, not [200, 412]")
-    check(locks, f"each of {len(locks)} released ETags let one write pass, and no second one")
+    check(locks, f"each of the release's {len(locks)} ETags permits exactly one conditional write")
 
 
 @pytest.mark.gate
 def test_exports(release: Release) -> None:
-    """The released exports and the released backup each fill an empty cluster with the same records."""
+    """Importing a release's exports or backup into an empty cluster reproduces the same records."""
     with open(release.path("backup.ndjson"), "w") as file:
         file.write(run(program(), "export", "--backup", release.path("backup-n1.db")))
     for name in ("export.ndjson", "export.csv", "backup.ndjson"):
@@ -131,16 +131,16 @@ def fill(node: Node, release: Release, name: str) -> None:
     run(program(), "export", exported, "--host", node.url)
     found = records(exported)
     wanted = {key: line for key, line in lines.items() if expected[key]["status"] == 200}
-    # A later release may add members to a line.
+    # A later release may add fields to a line.
     same = {key for key, line in found.items() if key in wanted and line.items() >= wanted[key].items()}
     changed = sorted((wanted.keys() | found.keys()) - same)
     if changed:
-        raise Failed(f"{name}: {len(changed)} of {len(wanted)} lines are exported otherwise than they were imported: {changed[:5]}")
+        raise Failed(f"{name}: {len(changed)} of {len(wanted)} lines differ between import and export: {changed[:5]}")
     say(f"  ok  {name}: the cluster exports the same {len(wanted)} lines")
 
 
 def records(path: str) -> dict[bytes, dict[str, Any]]:
-    """The lines of an export by their keys."""
+    """Returns the lines of an export, indexed by key."""
     csv.field_size_limit(1 << 30)
     with open(path, encoding="utf-8", newline="") as file:
         lines = csv.DictReader(file) if path.endswith(".csv") else map(json.loads, file)
@@ -155,10 +155,10 @@ def test_interface(release: Release) -> None:
     """Every released command, flag, setting, metric, label, REST operation, parameter and problem code still exists."""
     with Cluster(rf=2, REQUEST_TIMEOUT="10s") as cluster:
         if not cluster.nodes[0].put("key", b"value").ok:
-            raise Failed("storing a key")
+            raise Failed("could not store a key")
         wanted = interface.names(release.interface())
         gone = sorted(wanted - interface.names(interface.read(program(), cluster.nodes)))
         gone += [f"problem {code}" for code in PROBLEMS if cluster.nodes[0].ask("GET", f"/problems/{code}").status != 200]
         if gone:
-            raise Failed("\n    ".join([f"{len(gone)} released names exist no more:", *gone]))
-        say(f"  ok  all {len(wanted) + len(PROBLEMS):,} released names exist")
+            raise Failed("\n    ".join([f"{len(gone)} released names no longer exist:", *gone]))
+        say(f"  ok  all {len(wanted) + len(PROBLEMS):,} released names still exist")

@@ -1,4 +1,4 @@
-"""A retry gets its first result, wherever the result has been in the meantime."""
+"""A retry returns the original result, even if that result has since moved to another table or node."""
 
 import argparse
 import contextlib
@@ -18,7 +18,7 @@ FILLERS = {
 
 
 def test_retries(options: argparse.Namespace, tmp_path: pathlib.Path) -> None:
-    """After a rolling upgrade, kill -9 and a slot transfer, and beside millions of results in 256 MiB."""
+    """Results survive a rolling upgrade, kill -9 and a slot transfer, and are found among millions of others within 256 MiB."""
     first_results: dict[str, object] = {}
 
     def write_and_retry(node: Node, stage: str) -> None:
@@ -31,7 +31,7 @@ def test_retries(options: argparse.Namespace, tmp_path: pathlib.Path) -> None:
             version = wait_until(f"{name} has a result", add, 30)
             assert first_results.setdefault(name, version) == version, name
         total = sum(int(node.get(f"k{n}").body) for n in range(4))
-        check(total == len(first_results), f"{stage}: each of {total} additions counts once")
+        check(total == len(first_results), f"{stage}: each of {total} increments is applied exactly once")
 
     with Cluster(1, rf=1, executable=Release("0.4.0", tmp_path).program, MEMORY_BYTES_MAX="256MiB") as cluster:
         old = cluster.nodes[0]

@@ -1,4 +1,4 @@
-"""Revoked stays revoked: a client asks with a revoked token, without a pause, while nodes start again, are replaced or restored."""
+"""A revoked token is never accepted, even if a client keeps trying it while nodes are restarted, replaced or restored."""
 
 import collections
 import contextlib
@@ -40,7 +40,7 @@ def bearer(token: str) -> dict[str, str]:
 
 
 def leaked(node: Node) -> dict[str, str]:
-    """Returns the `id` and the `token` of a new administrator."""
+    """Creates an admin token, and returns its `id` and `token`."""
     return dict(node.ask("POST", "/tokens", json.dumps({"name": "leaked", "admin": True})).json())
 
 
@@ -50,26 +50,30 @@ def revoke(node: Node, token: dict[str, str]) -> Answer:
 
 @contextlib.contextmanager
 def refused(what: str, token: dict[str, str], *nodes: Node) -> Iterator[None]:
-    """Asks the nodes with the token while the block runs, and then until each has returned 401. No request may succeed."""
-    is_over, headers = threading.Event(), bearer(token["token"])
+    """Sends requests with the token while the block runs and until every node returns 401. No request may succeed."""
+    stopped, headers = threading.Event(), bearer(token["token"])
     statuses: collections.Counter[int] = collections.Counter()
 
     def ask() -> None:
         clients = [Client(node.http, timeout=2) for node in nodes]
-        while not is_over.wait(0.002):
+        while not stopped.wait(0.002):
             for client in clients:
                 statuses[client.ask("GET", "/metrics", headers=headers).status] += 1
                 statuses[client.ask("POST", "/tokens", '{"name": "heir", "admin": true}', headers).status] += 1
 
-    asking = threading.Thread(target=ask)
-    asking.start()
+    requester = threading.Thread(target=ask)
+    requester.start()
     try:
         yield
-        wait_until(f"{what}: 401", lambda: all(node.ask("GET", "/metrics", headers=headers).status == 401 for node in nodes), 30)
+        wait_until(
+            f"{what}: every node returns 401",
+            lambda: all(node.ask("GET", "/metrics", headers=headers).status == 401 for node in nodes),
+            30,
+        )
     finally:
-        is_over.set()
-        asking.join()
-    check(statuses.keys() <= {0, 401, 503}, f"{what}: the token has no success (statuses {dict(sorted(statuses.items()))})")
+        stopped.set()
+        requester.join()
+    check(statuses.keys() <= {0, 401, 503}, f"{what}: the token is never accepted (statuses {dict(sorted(statuses.items()))})")
 
 
 def responds(node: Node) -> None:
@@ -77,53 +81,57 @@ def responds(node: Node) -> None:
 
 
 def test_restart() -> None:
-    """A node that missed the revocation starts again: beside the others, beside paused ones, and alone."""
+    """A node that missed a revocation rejects the token after a restart, whether its peers are running, paused or down."""
     with secured(3) as cluster:
         first, second, late = cluster.nodes
         for pause in (False, True):
             token = leaked(first)
             late.kill()
             check(revoke(first, token).ok, f"the token is revoked while {late.name} is down")
-            with refused("beside paused members" if pause else "beside the others", token, late):
+            with refused("with paused peers" if pause else "with running peers", token, late):
                 for node in (first, second) if pause else ():
                     node.send(signal.SIGSTOP)
                 responds(late.start())
                 if pause:
-                    wait_until(f"{late.name} has given up on them", lambda: "ready at" in late.tail(), 30)
+                    wait_until(f"{late.name} has stopped waiting for its paused peers", lambda: "ready at" in late.tail(), 30)
                 for node in (first, second):
                     node.send(signal.SIGCONT)
             cluster.wait_ready()
         token = leaked(first)
         late.kill()
-        check(revoke(first, token).ok, "another one is revoked, and all nodes are killed")
+        check(revoke(first, token).ok, "another token is revoked before all nodes are killed")
         first.kill()
         second.kill()
-        with refused("alone", token, late):
+        with refused("with all peers down", token, late):
             late.start()
-            wait_until("its readiness names the list", lambda: b"waiting for: tokens" in late.ask("GET", "/readyz").body, 30)
-            check(late.ask("GET", "/cluster").status == 503, "a valid token gets 503, too")
-            check("leaked" in a3(late, "token", "ls"), "a command with the CA works")
+            wait_until(
+                "/readyz reports that the node is waiting for the token list",
+                lambda: b"waiting for: tokens" in late.ask("GET", "/readyz").body,
+                30,
+            )
+            check(late.ask("GET", "/cluster").status == 503, "even a valid token gets a 503")
+            check("leaked" in a3(late, "token", "ls"), "a command that authenticates with the CA still works")
             second.start()
         check(late.wait_ready().ask("GET", "/cluster").ok, "with two of three members, valid tokens work again")
 
 
 def test_minority() -> None:
-    """A revocation fails without a majority. It works when it is repeated, and one of two members can start alone."""
+    """A revocation fails without a majority and succeeds on a later retry. One of two members can then start alone."""
     with secured(2) as cluster:
         first, second = cluster.nodes
         token = leaked(first)
         second.kill()
-        check(revoke(first, token).status == 503, "one of two members cannot revoke a token for good")
+        check(revoke(first, token).status == 503, "one member out of two cannot durably revoke a token")
         second.start().wait_ready()
         a3(first, "token", "revoke", "leaked")
         first.kill()
         second.kill()
-        with refused("one of two starts alone", token, second):
-            check(second.start().wait_ready().ask("GET", "/cluster").ok, "it accepts valid tokens")
+        with refused("one of two members starts alone", token, second):
+            check(second.start().wait_ready().ask("GET", "/cluster").ok, "the node accepts valid tokens")
 
 
 def test_restore() -> None:
-    """The only member is restored from a backup."""
+    """A revocation survives when a single-node cluster is restored from a backup."""
     with secured(1) as cluster:
         [node], file = cluster.nodes, os.path.join(cluster.folder, "backup.db")
         token = leaked(node)
@@ -135,11 +143,11 @@ def test_restore() -> None:
             a3(node, "restore", file)
             node.start().wait_ready()
         listed = {one["name"]: one["revoked"] for one in node.ask("GET", "/tokens").json()["tokens"]}
-        check(listed == {"script": False, "leaked": True}, "the list is as it was")
+        check(listed == {"script": False, "leaked": True}, "the token list is unchanged")
 
 
 def test_all_lost() -> None:
-    """All nodes are lost. A new cluster with the same CA imports a backup."""
+    """A revoked token stays invalid when all nodes are lost and a new cluster with the same CA imports a backup."""
     with secured(3) as cluster:
         first, file = cluster.nodes[0], os.path.join(cluster.folder, "backup.db")
         token = leaked(first)
@@ -156,13 +164,13 @@ def test_all_lost() -> None:
             lines = pathlib.Path(cluster.folder, "backup.ndjson")
             lines.write_text(subprocess.check_output([program(), "export", "--backup", file], text=True))
             a3(first, "import", str(lines))
-        check(b"another cluster" in first.get("key").body, "the other tokens of the old cluster are refused with the reason")
+        check(b"another cluster" in first.get("key").body, "the old cluster's other tokens are rejected with an explanation")
         Client.token = create_token(first, first.settings["CLUSTER_CA"], "new", "--admin")
         check(first.get("key").body == b"value", "a new token reads the data")
 
 
 def test_full_disk() -> None:
-    """A full disk has room for a revocation. A node that cannot write does not count as informed, however often it is asked."""
+    """A revocation can be stored on a full disk. A node that cannot write at all never acknowledges one, even on a retry."""
     with small_disk() as disk, secured(2) as cluster:
         first, full = cluster.nodes
         token = leaked(first)
@@ -176,11 +184,11 @@ def test_full_disk() -> None:
         reserve.unlink()
         wait_until("the disk is full", lambda: not full.put("key", os.urandom(2000), consistency="all").ok, 60, every=0)
         answer = revoke(first, leaked(first))
-        check(answer.status == 200, f"a revocation has room on a full disk: {answer.status}")
+        check(answer.status == 200, f"a revocation succeeds on a full disk: {answer.status}")
         with injected(full, "pwrite64", "error=ENOSPC"):
-            wait_until("no token fits", lambda: revoke(first, leaked(first)).status != 200, 30, every=0)
+            wait_until("revocations start to fail", lambda: revoke(first, leaked(first)).status != 200, 30, every=0)
             statuses = [revoke(node, token).status for node in (first, first, full, full)]
-        check(statuses == [503] * 4, f"without any room, the revocation fails at both nodes: {statuses}")
+        check(statuses == [503] * 4, f"with no disk space at all, the revocation fails on both nodes: {statuses}")
         with refused("a full disk", token, first, full):
             wait_until("the revocation succeeds", lambda: revoke(first, token).ok, 30)
             first.kill()
@@ -191,7 +199,7 @@ def test_full_disk() -> None:
 
 @pytest.mark.parametrize("from_backup", [False, True], ids=["empty", "older-backup"])
 def test_replacement(from_backup: bool) -> None:
-    """A node replaces a member, with an empty directory or a backup that is older than the revocation."""
+    """A replacement node rejects a revoked token, whether it starts empty or from a backup that predates the revocation."""
     with secured(3) as cluster:
         (first, _, lost), file = cluster.nodes, os.path.join(cluster.folder, "backup.db")
         token = leaked(first)
@@ -204,11 +212,11 @@ def test_replacement(from_backup: bool) -> None:
                 a3(lost, "restore", file)
             wait_until(f"{lost.name} is down", lambda: lost.name in first.ask("GET", "/cluster/health").json()["members_down"], 30)
             lost.start().wait_ready(REPLACED_SECONDS)
-        check(lost.ask("GET", "/cluster").ok, "it accepts valid tokens")
+        check(lost.ask("GET", "/cluster").ok, "the replacement accepts valid tokens")
 
 
 def test_recover() -> None:
-    """Two of three members are lost. The last one starts again and recovers the cluster, and new nodes join."""
+    """A revocation survives when two of three members are lost, the survivor recovers the cluster, and new nodes join."""
     with secured(3) as cluster:
         last, *lost = cluster.nodes
         token = leaked(last)
@@ -219,7 +227,7 @@ def test_recover() -> None:
             for node in lost:
                 shutil.rmtree(node.data)
             responds(last.start())
-            wait_until("it has its topology", lambda: "ready at" in last.tail(), 30)
+            wait_until("the survivor has loaded its topology", lambda: "ready at" in last.tail(), 30)
             a3(last, "recover", "--yes")
             check(last.wait_ready().ask("GET", "/cluster").ok, "the last member accepts valid tokens")
             for node in lost:

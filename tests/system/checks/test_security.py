@@ -1,7 +1,7 @@
-"""A secured cluster, as other programs see it: curl, openssl, Python, Prometheus, nginx and Chromium, with the one certificate of its CA.
+"""Tests a secured cluster with curl, openssl, Python, Prometheus, nginx and Chromium, which need only its CA certificate.
 
-Each case has a network of its own, in which the nodes take all clients for programs on another machine, except those on
-loopback. At the end, it looks for secrets in everything that the nodes have written or said.
+Each case runs in its own network namespace, where the nodes treat every client as remote unless it connects over loopback.
+Afterward, the case searches the nodes' files, logs and responses for leaked secrets.
 """
 
 import contextlib
@@ -28,9 +28,9 @@ from faults.network import Network
 ADDRESS = "10.9.0.{}"
 ELSEWHERE = ADDRESS.format(99)
 VALUE = "the-secret-of-a-value"
-# The name in the certificate that the last node brings. Only curl's option --resolve leads it to the node.
+# The host name in the last node's custom certificate. It resolves only through curl's --resolve option.
 OWN_NAME = "a3.example.test"
-# Numbers of Linux: packets of all protocols, and the size of a buffer beyond the limit of the system.
+# Linux constants for capturing packets of every protocol, and for raising a receive buffer above the system limit.
 ETH_P_ALL, SO_RCVBUFFORCE = 3, 33
 
 
@@ -56,7 +56,7 @@ def started(cluster: Cluster) -> None:
     run("ip", "address", "add", f"{ELSEWHERE}/32", "dev", "lo")
     for node in cluster.nodes:
         address = ADDRESS.format(node.num)
-        # All programs in this network call the node from the same other address.
+        # Give connections to the node a different source address, so that they appear to be remote.
         run("ip", "address", "add", f"{address}/32", "dev", "lo")
         run("ip", "route", "replace", "local", address, "dev", "lo", "src", ELSEWHERE, "table", "local")
         node.settings.update(BIND_ADDR="0.0.0.0", ADVERTISE_ADDR=address)
@@ -77,47 +77,47 @@ def programs(secured: Secured) -> None:
     node = secured.cluster.nodes[1]
     url, bearer = secured.url(node), f"Authorization: Bearer {secured.admin}"
     trusted = ("--cacert", secured.certificate)
-    code, said = curl(*trusted, "-H", bearer, "-X", "PUT", "-d", VALUE, f"{url}/kv/shop%2F1")
-    check(code == 0 and '"stored"' in said, f"curl stores a value over HTTPS {said if code else ''}".rstrip())
-    code, said = curl(*trusted, f"{url}/kv/shop%2F1")
-    check("needs-token" in said and VALUE not in said, "without a token it gets nothing, but the reason")
-    code, said = curl("-H", bearer, f"{url}/kv/shop%2F1")
-    check(code == 60 and VALUE not in said, "without the certificate it does not trust the node")
-    code, said = curl(*trusted, "-H", bearer, "--http2", "--head", f"{url}/nothing")
-    check(code == 0 and said.startswith("HTTP/2 404"), f"with HTTP/2, HEAD of an unknown path gets 404 {said if code else ''}".rstrip())
+    code, output = curl(*trusted, "-H", bearer, "-X", "PUT", "-d", VALUE, f"{url}/kv/shop%2F1")
+    check(code == 0 and '"stored"' in output, f"curl stores a value over HTTPS {output if code else ''}".rstrip())
+    code, output = curl(*trusted, f"{url}/kv/shop%2F1")
+    check("needs-token" in output and VALUE not in output, "without a token, curl gets an explanation instead of the value")
+    code, output = curl("-H", bearer, f"{url}/kv/shop%2F1")
+    check(code == 60 and VALUE not in output, "without the CA certificate, curl does not trust the node")
+    code, output = curl(*trusted, "-H", bearer, "--http2", "--head", f"{url}/nothing")
+    check(code == 0 and output.startswith("HTTP/2 404"), f"with HTTP/2, HEAD of an unknown path gets 404 {output if code else ''}".rstrip())
     large = pathlib.Path(secured.cluster.folder, "large")
     large.write_bytes(b" " * 20_000_000)
-    code, said = curl(*trusted, "-H", bearer, "--http2", "--data-binary", f"@{large}", f"{url}/batch")
-    check("body-too-large" in said, f"with HTTP/2, a batch that is too large gets the reason {said if code else ''}".rstrip())
+    code, output = curl(*trusted, "-H", bearer, "--http2", "--data-binary", f"@{large}", f"{url}/batch")
+    check("body-too-large" in output, f"with HTTP/2, an oversized batch gets body-too-large {output if code else ''}".rstrip())
     large.unlink()
     plain = url.replace("https", "http")
-    check("needs-https" in curl("-H", bearer, f"{plain}/kv/shop%2F1")[1], "without TLS it gets the reason")
-    check('"live":true' in curl(f"{plain}/livez")[1], "a load balancer may ask for /livez without TLS")
+    check("needs-https" in curl("-H", bearer, f"{plain}/kv/shop%2F1")[1], "a request without TLS is rejected with needs-https")
+    check('"live":true' in curl(f"{plain}/livez")[1], "a load balancer can request /livez without TLS")
 
     address = (node.settings["ADVERTISE_ADDR"], node.http)
     command = ["openssl", "s_client", "-connect", "{}:{}".format(*address), "-CAfile", secured.certificate, "-x509_strict"]
     done = subprocess.run([*command, "-verify_return_error"], check=False, input=b"", capture_output=True)
-    check(done.returncode == 0 and b"Verification: OK" in done.stdout, "openssl verifies the certificate by its strict rules")
+    check(done.returncode == 0 and b"Verification: OK" in done.stdout, "openssl verifies the certificate in strict mode")
     usage = subprocess.run(["openssl", "x509", "-noout", "-ext", "extendedKeyUsage"], check=False, input=done.stdout, capture_output=True)
-    check(b"TLS Web Server Authentication" in usage.stdout, "the certificate has serverAuth, which Apple's systems demand")
+    check(b"TLS Web Server Authentication" in usage.stdout, "the certificate has serverAuth, which Apple's systems require")
 
     context = ssl.create_default_context(cafile=secured.certificate)
     context.verify_flags |= ssl.VERIFY_X509_STRICT
     request = urllib.request.Request(f"{url}/kv/shop%2F1", headers={"Authorization": f"Bearer {secured.reader}"})
     with urllib.request.urlopen(request, context=context) as response:
-        check(response.read().decode() == VALUE, "Python's ssl verifies it, too, and reads the value")
+        check(response.read().decode() == VALUE, "Python's ssl module verifies the certificate, and the value can be read")
     request.method = "DELETE"
     try:
         urllib.request.urlopen(request, context=context)
-        check(False, "a token for reading deletes nothing")
+        check(False, "a read-only token cannot delete a key")
     except urllib.error.HTTPError as problem:
-        check(problem.code == 403, "a token for reading deletes nothing")
+        check(problem.code == 403, "a read-only token cannot delete a key")
     with socket.create_connection(address) as connection, context.wrap_socket(connection, server_hostname=address[0]) as tls:
-        check(tls.version() == "TLSv1.3", "the connection has TLS 1.3")
+        check(tls.version() == "TLSv1.3", "the connection uses TLS 1.3")
 
 
 def issue_own(node: Node) -> None:
-    """Gives a node a new certificate of its own, as another authority would."""
+    """Gives a node a new custom certificate, as if issued by an external CA."""
     certificate, key = (f"{node.data}-{name}.pem" for name in ("certificate", "key"))
     run("openssl", "req", "-x509", "-newkey", "rsa:2048", "-noenc", "-days", "30", "-subj", f"/CN={OWN_NAME}",
         "-addext", f"subjectAltName=DNS:{OWN_NAME}", "-out", certificate, "-keyout", key)
@@ -130,26 +130,31 @@ def own_certificate(secured: Secured) -> None:
     trusted = file.with_suffix(".trusted")
 
     def is_trusted() -> bool:
-        leads = f"{OWN_NAME}:{node.http}:{node.settings['ADVERTISE_ADDR']}"
-        return curl("--cacert", str(trusted), "--resolve", leads, "--noproxy", "*", f"https://{OWN_NAME}:{node.http}/livez")[0] == 0
+        host_mapping = f"{OWN_NAME}:{node.http}:{node.settings['ADVERTISE_ADDR']}"
+        return curl("--cacert", str(trusted), "--resolve", host_mapping, "--noproxy", "*", f"https://{OWN_NAME}:{node.http}/livez")[0] == 0
 
     trusted.write_bytes(file.read_bytes())
     foreign = file.with_suffix(".ca")
     foreign.write_bytes(file.read_bytes() + pathlib.Path(node.settings["TLS_KEY"]).read_bytes())
     refused = subprocess.run([program(), "ca", "cert", foreign], check=False, capture_output=True)
-    check(b"was not created by `a3 ca new`" in refused.stderr, "a CA from openssl is refused with the cause")
-    check(is_trusted(), "a client that calls the name in TLS_CERT gets that certificate")
+    check(b"was not created by `a3 ca new`" in refused.stderr, "a CA created by openssl is rejected with an explanation")
+    check(is_trusted(), "a client that connects to the host name in TLS_CERT gets that certificate")
     file.write_bytes(trusted.read_bytes()[:500])
-    wait_until("the node reports the file", lambda: "no complete certificate" in pathlib.Path(node.log).read_text(), 60, every=0.5)
-    check(is_trusted(), "a file that is half written is reported, and the old certificate stays")
+    wait_until(
+        "the node reports the truncated certificate file",
+        lambda: "no complete certificate" in pathlib.Path(node.log).read_text(),
+        60,
+        every=0.5,
+    )
+    check(is_trusted(), "the node keeps its old certificate while the file is only partly written")
     issue_own(node)
     trusted.write_bytes(file.read_bytes())
-    wait_until("the node has the new certificate", is_trusted, 60, every=0.5)
+    wait_until("the node serves the new certificate", is_trusted, 60, every=0.5)
     check(node.metric("a3_tls_certificate_expiry_timestamp_seconds") > 0, "a renewed certificate needs no restart")
 
 
 def eavesdropper(secured: Secured) -> None:
-    """Records all packets of this network while a value is written without TLS, by a client on the node's machine."""
+    """Captures all packets in the namespace while a local client writes a value without TLS."""
     nodes, seen = secured.cluster.nodes, []
     with socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM, socket.htons(ETH_P_ALL)) as tap:
         tap.setsockopt(socket.SOL_SOCKET, SO_RCVBUFFORCE, 1 << 24)
@@ -158,7 +163,7 @@ def eavesdropper(secured: Secured) -> None:
         with contextlib.suppress(BlockingIOError):
             while True:
                 packet = tap.recv(1 << 16)
-                # The header of IPv4 has 20 bytes. The second number after it is the port of the receiver.
+                # The destination port is the second 16-bit field after the 20-byte IPv4 header.
                 seen.append((struct.unpack_from("!H", packet, 22)[0], packet))
     readable = {port for port, packet in seen if VALUE.encode() in packet}
     is_replicated = any(port in [node.grpc for node in nodes] and len(packet) > 100 * len(VALUE) for port, packet in seen)
@@ -172,16 +177,16 @@ def slow_handshakes(secured: Secured) -> None:
             connection = connections.enter_context(socket.create_connection(("127.0.0.1", port), timeout=60))
             connection.sendall(b"\x16\x03\x01")  # The beginning of a handshake.
         bearer = f"Authorization: Bearer {secured.admin}"
-        _, said = curl("--cacert", secured.certificate, "-H", bearer, f"{secured.url(node)}/kv/shop%2F1?consistency=all")
-        check(said == VALUE, f"the node serves a client after 2,000 unfinished handshakes {said if said != VALUE else ''}".rstrip())
+        _, output = curl("--cacert", secured.certificate, "-H", bearer, f"{secured.url(node)}/kv/shop%2F1?consistency=all")
+        check(output == VALUE, f"the node serves a client after 2,000 unfinished handshakes {output if output != VALUE else ''}".rstrip())
         with contextlib.suppress(ConnectionResetError):
-            check(connection.recv(1) == b"", "it closes them by itself")
+            check(connection.recv(1) == b"", "the node closes connections with unfinished handshakes")
 
 
 def mesh(secured: Secured) -> None:
     node = secured.cluster.nodes[0]
     context = ssl.create_default_context(cafile=secured.certificate)
-    context.check_hostname = False  # The certificates of the mesh name instances.
+    context.check_hostname = False  # Mesh certificates identify instances rather than hosts.
     address = (node.settings["ADVERTISE_ADDR"], node.grpc)
     with socket.create_connection(address) as connection, context.wrap_socket(connection) as tls:
         try:
@@ -189,7 +194,7 @@ def mesh(secured: Secured) -> None:
             answer = tls.recv(1)
         except ssl.SSLError as problem:
             answer = str(problem.reason).encode()
-    check(b"CERTIFICATE_REQUIRED" in answer, "a caller without a certificate is not let into the mesh")
+    check(b"CERTIFICATE_REQUIRED" in answer, "the mesh rejects a client that has no certificate")
 
 
 def prometheus(secured: Secured) -> None:
@@ -223,7 +228,7 @@ def prometheus(secured: Secured) -> None:
         return len(found) == len(targets) and all(sample["value"][1] == "1" for sample in found)
 
     wait_until("Prometheus scrapes all nodes", are_up, 60, every=0.5)
-    note("Prometheus scrapes all nodes, with a token for metrics alone")
+    note("Prometheus scrapes all nodes with a metrics-only token")
 
 
 def console(secured: Secured, browser: Browser) -> None:
@@ -248,21 +253,21 @@ def console(secured: Secured, browser: Browser) -> None:
     limited.locator("#view-keys").get_by_role("button", name="shop/").click()
     limited.locator("#view-keys [data-name='shop%2F1']").wait_for()
     note("with a token for a prefix, the console lists that prefix and its keys")
-    limited.close()  # Its list stays live, and later steps would count its requests.
+    limited.close()  # Its key list keeps updating, and later steps would count those requests.
     page.goto(f"https://127.0.0.1:{node.http}/swagger-ui/")
     page.get_by_role("button", name="Authorize").first.click()
     page.locator(".auth-container input").fill(secured.admin)
     page.locator(".auth-container button.authorize").click()
-    check(page.locator(".auth-container", has_text="Authorized").count() > 0, "Swagger UI takes a token, too")
+    check(page.locator(".auth-container", has_text="Authorized").count() > 0, "Swagger UI accepts a token")
     page.locator(".auth-container .btn-done").click()
     with swagger.Operation(page, "createToken") as operation:
-        check(operation.execute() == 201, "its example creates a token")
+        check(operation.execute() == 201, "the example request in Swagger UI creates a token")
 
 
 def proxy(secured: Secured, browser: Browser) -> None:
-    """The configuration of docs/proxies.md, with the addresses and files of this cluster."""
-    [port], own = free_ports(1), secured.cluster.nodes[-1].settings
-    places = {"443": f"127.0.0.1:{port}", "/etc/nginx/fullchain.pem": own["TLS_CERT"], "/etc/nginx/privkey.pem": own["TLS_KEY"],
+    """Tests the nginx configuration in docs/proxies.md, adapted to this cluster's addresses and files."""
+    [port], settings = free_ports(1), secured.cluster.nodes[-1].settings
+    places = {"443": f"127.0.0.1:{port}", "/etc/nginx/fullchain.pem": settings["TLS_CERT"], "/etc/nginx/privkey.pem": settings["TLS_KEY"],
               "/etc/nginx/ca.pem": secured.certificate}
     places |= {f"10.0.0.{node.num}:800{node.num}": secured.url(node).removeprefix("https://") for node in secured.cluster.nodes}
     nginx.start(secured.cluster, nginx.of_the_docs(places), port)
@@ -271,9 +276,9 @@ def proxy(secured: Secured, browser: Browser) -> None:
     def ask(path: str, *more: str) -> str:
         return curl("--insecure", "--include", "--path-as-is", "-H", f"Authorization: Bearer {secured.admin}", *more, url + path)[1].lower()
 
-    check('"key":"a//b/../c d"' in ask("/kv/a//b/../c%20d", "-X", "PUT", "-d", "v"), "nginx passes on a key as it is")
-    check("link: </a3/kv?" in ask("/kv?limit=1"), "Link stays below the path of the proxy")
-    check("location: /a3/operations/" in ask("/repair", "-X", "POST"), "so does Location")
+    check('"key":"a//b/../c d"' in ask("/kv/a//b/../c%20d", "-X", "PUT", "-d", "v"), "nginx forwards a key unchanged")
+    check("link: </a3/kv?" in ask("/kv?limit=1"), "the Link header includes the proxy's path prefix")
+    check("location: /a3/operations/" in ask("/repair", "-X", "POST"), "the Location header includes the proxy's path prefix")
     page = browser.page(ignore_https_errors=True)
     browser.asked.clear()
     page.goto(url)
@@ -284,32 +289,32 @@ def proxy(secured: Secured, browser: Browser) -> None:
     page.goto(f"{url}/docs")
     with swagger.Operation(page, "getLiveness") as operation:
         status = operation.execute()
-    left = [asked for asked in browser.asked if asked.startswith("http") and not asked.startswith(url)]
-    check(status == 200 and not left, f"the console and Swagger UI work below that path {left or ''}".rstrip())
+    outside_prefix = [asked for asked in browser.asked if asked.startswith("http") and not asked.startswith(url)]
+    check(status == 200 and not outside_prefix, f"the console and Swagger UI work under the path prefix {outside_prefix or ''}".rstrip())
 
 
 def secrets(secured: Secured) -> None:
-    """Looks for the tokens and the key in all files, responses and command lines of the nodes."""
+    """Searches the nodes' files, responses and command lines for tokens and the CA's private key."""
     key = re.search("PRIVATE KEY-----\n(.{40})", pathlib.Path(secured.ca).read_text())
     assert key
-    sought = {name: text.encode() for name, text in (("the key of the CA", key[1]), *(
+    secret_values = {name: text.encode() for name, text in (("the key of the CA", key[1]), *(
         (f"a token of {name}", token.rsplit(".", 1)[1]) for name, token in
         (("the administrator", secured.admin), ("Prometheus", secured.metrics), ("a reader", secured.reader))))}
-    said = {"a3 config": run(program(), "config", env={**os.environ, "CLUSTER_CA": secured.ca}).encode()}
+    outputs = {"a3 config": run(program(), "config", env={**os.environ, "CLUSTER_CA": secured.ca}).encode()}
     for node in secured.cluster.nodes:
         for request in ("GET /", "GET /metrics", "GET /cluster", "GET /tokens", "GET /export", "GET /readyz?verbose", "POST /backup"):
             answer = node.ask(*request.split(), timeout=60)
             if not answer.ok:
                 check(False, f"{request} at {node.name}: {answer}")
-            said[f"{request} at {node.name}"] = answer.body
-        said[f"the command line of {node.name}"] = pathlib.Path(f"/proc/{node.process.pid}/cmdline").read_bytes()
+            outputs[f"{request} at {node.name}"] = answer.body
+        outputs[f"the command line of {node.name}"] = pathlib.Path(f"/proc/{node.process.pid}/cmdline").read_bytes()
         for file in (pathlib.Path(node.log), *pathlib.Path(node.data).rglob("*")):
             if file.is_file():
-                said[str(file)] = file.read_bytes()
-    found = [f"{what} is in {where}" for where, text in said.items() for what, secret in sought.items() if secret in text]
-    check(not found, f"no secret is in {len(said)} files and answers {found or ''}".rstrip())
+                outputs[str(file)] = file.read_bytes()
+    found = [f"{what} is in {where}" for where, text in outputs.items() for what, secret in secret_values.items() if secret in text]
+    check(not found, f"no secret appears in {len(outputs)} files and responses {found or ''}".rstrip())
     logged = [node.name for node in secured.cluster.nodes if VALUE.encode() in pathlib.Path(node.log).read_bytes()]
-    check(not logged, f"no value is in a log {logged or ''}".rstrip())
+    check(not logged, f"no stored value appears in a log {logged or ''}".rstrip())
 
 
 @contextlib.contextmanager
@@ -330,7 +335,7 @@ def secured_cluster() -> Iterator[Secured]:
 
 @pytest.mark.gate
 def test_tls() -> None:
-    """curl, openssl and Python trust the nodes. A stranger can neither call the mesh nor read its packets."""
+    """curl, openssl and Python trust the nodes. An outsider can neither connect to the mesh nor read its packets."""
     with secured_cluster() as secured:
         mesh(secured)
         eavesdropper(secured)
@@ -348,7 +353,7 @@ def test_operation() -> None:
         own_certificate(secured)
         slow_handshakes(secured)
         prometheus(secured)
-        # Chromium trusts the certificates in this database of its user.
+        # Chromium trusts the certificates in this per-user database.
         home = pathlib.Path(secured.cluster.folder, "home")
         database = home / ".pki" / "nssdb"
         database.mkdir(parents=True)

@@ -1,4 +1,4 @@
-"""The shops of examples/: their types, their tests, and five minutes of chaos."""
+"""Type-checks and tests the example shops in examples/, and runs them under random faults for five minutes."""
 
 import argparse
 import collections
@@ -18,7 +18,7 @@ from shops import PRICE, Customer, Shop, Worker, decided
 
 FIRST_STOCK = 100
 ROUND_SECONDS = 10
-# The mugs that come after the shop is sold out. So customers often compete for the last one.
+# The number of mugs restocked when the shop sells out. It is small so that customers often compete for the last one.
 DELIVERY = 20
 
 
@@ -38,7 +38,7 @@ def hosts(shop: Shop, options: argparse.Namespace) -> Iterator[str]:
 
 @pytest.mark.gate
 def test_types(shop: Shop) -> None:
-    """`mypy --strict` or `tsc --strict`, and the test of an order that is sent twice."""
+    """The shop passes `mypy --strict` or `tsc --strict`, and charges a duplicate order only once."""
     if "pytest" in shop.test:
         run(sys.executable, "-m", "mypy", "--strict", "--cache-dir", f"{WORK}/mypy-shop", "--python-executable", shop.test[0], "shop.py")
         assert "1 passed" in run(*shop.test, "-k", "charged_once")
@@ -50,18 +50,18 @@ def test_types(shop: Shop) -> None:
 @pytest.mark.gate
 @pytest.mark.no_program
 def test_quotes() -> None:
-    """The docs quote the examples as they are."""
+    """Code excerpts in the docs match the example sources."""
     quote = re.compile(r"^```\w+\n(?:#|//) (examples/\S+)\n(.*?)^```", re.DOTALL | re.MULTILINE)
     quotes = [(page, found) for page in pathlib.Path(ROOT, "docs").rglob("*.md") for found in quote.findall(page.read_text())]
     assert quotes
     for page, (name, text) in quotes:
         source = " ".join(pathlib.Path(ROOT, name).read_text().split())
         for part in re.split(r"(?:#|//) \.\.\.\n", text):
-            assert " ".join(part.split()) in source, f"{page} quotes lines that {name} does not have:\n{part}"
+            assert " ".join(part.split()) in source, f"{page} quotes lines that {name} does not contain:\n{part}"
 
 
 def test_tests(shop: Shop) -> None:
-    """All tests of a shop."""
+    """Runs a shop's full test suite."""
     note(run(*shop.test)[-200:])
 
 
@@ -74,21 +74,21 @@ def seconds_until(what: str, condition: Callable[[], object]) -> float:
 def change_flags(nodes: list[int], workers: list[Worker]) -> float:
     banner = str(uuid.uuid4())
     assert decided(nodes, "PUT", "/kv/flags/shop", json.dumps({"banner": banner, "orders_a_minute": 10**6}), {"Idempotency-Key": banner}).ok
-    return seconds_until("the flags follow", lambda: all(worker.front_page().get("banner") == banner for worker in workers))
+    return seconds_until("every worker sees the new flags", lambda: all(worker.front_page().get("banner") == banner for worker in workers))
 
 
 def restart_leader(workers: list[Worker]) -> tuple[float, float]:
-    """Returns how long the leader takes to end, and then another worker to lead."""
-    leader = wait_until("a worker leads", lambda: next((worker for worker in workers if worker.front_page().get("leads")), None), 60)
+    """Restarts the leader. Returns how long it took to exit, and how long another worker then took to replace it."""
+    leader = wait_until("a leader is elected", lambda: next((worker for worker in workers if worker.front_page().get("leads")), None), 60)
     leader.process.terminate()
-    ending = seconds_until("the leader ends", lambda: leader.process.poll() is not None)
-    vacancy = seconds_until("another one leads", lambda: any(worker.front_page().get("leads") for worker in workers if worker != leader))
+    shutdown = seconds_until("the leader exits", lambda: leader.process.poll() is not None)
+    vacancy = seconds_until("a standby takes over", lambda: any(worker.front_page().get("leads") for worker in workers if worker != leader))
     leader.start()
-    return ending, vacancy
+    return shutdown, vacancy
 
 
 def test_chaos(shop: Shop, hosts: str, options: argparse.Namespace) -> None:
-    """Three workers sell under `a3 dev --chaos`, while flags change and leaders get SIGTERM."""
+    """Three workers take orders under `a3 dev --chaos`, while flags change and leaders get SIGTERM."""
     nodes = [int(host.rpartition(":")[2]) for host in hosts.split(",")]
     workers = [Worker(shop, {"A3_HOST": hosts}) for _ in range(3)]
     change_flags(nodes, workers)
@@ -109,12 +109,15 @@ def test_chaos(shop: Shop, hosts: str, options: argparse.Namespace) -> None:
     sold, stock = sum(len(customer.bought) for customer in customers), int(read("stock/mug"))
     statuses = collections.Counter(status for customer in customers for status in customer.statuses)
     note(f"responses to orders (0: the worker was restarting, or took 5 s): {dict(statuses)}")
-    check(stock >= 0 and sold + stock == delivered, f"{sold} mugs are sold once, and {stock} are left")
-    check(options.ci or statuses[409] > 0, "the shop was sold out at times")
-    check(all(int(read(f"charged/{customer.name}")) == PRICE * len(customer.bought) for customer in customers), "each is charged once")
+    check(stock >= 0 and sold + stock == delivered, f"{sold} mugs were each sold once, and {stock} are left")
+    check(options.ci or statuses[409] > 0, "the shop sold out at least once")
+    check(
+        all(int(read(f"charged/{customer.name}")) == PRICE * len(customer.bought) for customer in customers),
+        "each order is charged exactly once",
+    )
     wait_until("the last orders are shipped", lambda: all(b"shipped" in read(customer.bought[-1]) for customer in customers), 60)
     for what, limit, times in zip(
-        ("flags follow", "a leader ends", "another one leads"), (15, 2, 5), zip(*rounds, strict=True), strict=True
+        ("flags propagate", "the leader exits", "another worker takes over"), (15, 2, 5), zip(*rounds, strict=True), strict=True
     ):
         aim(
             max(times) <= limit,

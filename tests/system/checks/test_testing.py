@@ -1,4 +1,4 @@
-"""The cluster for tests, in empty projects that have only the installed packages. The tests are those of docs/testing.md."""
+"""Runs the test cluster examples from docs/testing.md in empty projects that contain only the installed packages."""
 
 import contextlib
 import os
@@ -78,21 +78,21 @@ def kill_runner(*command: str) -> None:
     ready, mark = pathlib.Path("ready"), f"runner in {os.getcwd()}"
     with subprocess.Popen(command, env={**os.environ, "MARK": mark}, start_new_session=True) as runner:
         try:
-            wait_until("the test has its cluster", ready.exists, 120)
+            wait_until("the test's cluster has started", ready.exists, 120)
             assert len(processes_with(mark)) >= 5
         finally:
             os.killpg(runner.pid, signal.SIGKILL)
-    wait_until("a killed runner leaves no process", lambda: not processes_with(mark), 60)
-    check(not ready.exists(), "a killed runner leaves no process and no data")
+    wait_until("a killed runner leaves no processes behind", lambda: not processes_with(mark), 60)
+    check(not ready.exists(), "a killed runner leaves no processes or data behind")
 
 
 @pytest.mark.gate
 def test_pytest(tmp_path: pathlib.Path) -> None:
-    """The first test of the page on four workers, the report of the naive one, and a killed runner."""
+    """The documented test passes on four workers, a naive test fails with a useful report, and a killed runner leaks nothing."""
     runner = (python_app(tmp_path, *PYTEST), "-m", "pytest")
     for number in range(4):
         pathlib.Path(f"test_{number}.py").write_text(first_test("python"))
-    check("4 passed" in run(*runner, "-n", "4"), "the test of the page passes on four workers")
+    check("4 passed" in run(*runner, "-n", "4"), "the documented test passes on four workers")
 
     pathlib.Path("naive.py").write_text(pathlib.Path(ROOT, "examples", "fastapi", "test_naive.py").read_text())
     report = failure_of(*runner, "--runxfail", "naive.py", "-k", "read_then_write")
@@ -107,7 +107,7 @@ def test_pytest(tmp_path: pathlib.Path) -> None:
 
 @pytest.mark.parametrize("runner", [pytest.param("node", marks=pytest.mark.gate), "vitest"])
 def test_javascript(tmp_path: pathlib.Path, runner: str) -> None:
-    """The test of the page, the report of a wrong one, and a killed runner."""
+    """The documented test passes, a broken test fails with a useful report, and a killed runner leaks nothing."""
     code, command = first_test("js"), ("node", "--test")
     if runner == "vitest":
         code, command = code.replace("node:test", "vitest"), ("node_modules/.bin/vitest", "run")
@@ -131,12 +131,12 @@ def run_tests_of_packages(directory: pathlib.Path, topic: str) -> None:
 
 
 def test_faults(tmp_path: pathlib.Path) -> None:
-    """Each fault of both packages takes effect, and heals alone."""
+    """In both packages, each fault takes effect and can be healed independently."""
     run_tests_of_packages(tmp_path, "testing")
 
 
 def test_timelines(tmp_path: pathlib.Path) -> None:
-    """Both packages return timelines, and save those of any key under a safe name."""
+    """Both packages return timelines, and save them under a safe file name whatever the key contains."""
     run_tests_of_packages(tmp_path, "timeline")
 
 
@@ -146,14 +146,14 @@ def test_long_timelines(tmp_path: pathlib.Path) -> None:
 
 
 def test_notebook(tmp_path: pathlib.Path) -> None:
-    """The cell of the page draws its timeline in a Jupyter kernel."""
+    """The documented notebook cell draws its timeline in a Jupyter kernel."""
     cell = re.findall(r"## Timelines.*?```python\n(.*?)```", PAGE.read_text(), re.DOTALL)[0]
     picture = run(python_app(tmp_path, "ipykernel==6.29.5", "nbclient==0.10.2"), "-c", RUNS_A_CELL, cell)
     assert "<svg" in picture and "stale read" in picture.lower(), picture
 
 
 def test_older_binary(tmp_path: pathlib.Path) -> None:
-    """A test shows its own failure, even if the binary has no timelines."""
+    """A failing test still reports its own error if the binary does not support timelines."""
     older = tmp_path / "a3"
     older.write_text(WITHOUT_TIMELINES)
     older.chmod(0o755)

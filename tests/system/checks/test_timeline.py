@@ -19,8 +19,13 @@ from dev_cluster import DevCluster, dev_cluster
 
 
 def shows(cluster: DevCluster, key: str, **fields: object) -> None:
-    """Waits for an event, and leaves the picture under target/ for a look."""
-    wait_until(f"{key} shows {fields}", lambda: any(fields.items() <= event.items() for event in cluster.events(key)), 60, every=0.3)
+    """Waits for an event, and saves the picture under target/ for inspection."""
+    wait_until(
+        f"the timeline of {key} shows {fields}",
+        lambda: any(fields.items() <= event.items() for event in cluster.events(key)),
+        60,
+        every=0.3,
+    )
     pathlib.Path(WORK, f"timeline-{key}.svg").write_text(cluster.dev("timeline", key, "-o", "svg"))
 
 
@@ -33,7 +38,7 @@ def key_at(cluster: DevCluster, name: str, *replicas: str) -> str:
 
 @pytest.mark.gate
 def test_repairs() -> None:
-    """With the defaults: a stale read, a hint, read repair, anti-entropy, a delete and an expiry."""
+    """On a default cluster, the timeline shows a stale read, a hint, read repair, anti-entropy, a delete and an expiry."""
     with dev_cluster(ANTI_ENTROPY_INTERVAL="1h") as cluster:
         hinted, read, compared = keys = [key_at(cluster, name, "n1", "n2") for name in ("hinted", "read", "compared")]
         for key in keys:
@@ -61,7 +66,7 @@ def test_repairs() -> None:
 
 
 def test_wrong_clock() -> None:
-    """A later write loses to one from a fast clock."""
+    """A later write loses to an earlier one from a node whose clock is ahead."""
     with dev_cluster() as cluster:
         key = key_at(cluster, "clock", "n1", "n2")
         cluster.dev("cut", "n1")
@@ -89,7 +94,7 @@ def test_duel() -> None:
 
 
 def test_text() -> None:
-    """Hostile keys and values stay text, and a missing key or cluster is explained."""
+    """Hostile keys and values are rendered as plain text, and a missing key or cluster produces a clear error."""
     with dev_cluster() as cluster:
         key = '<script>"&\x1b[2J' + "k" * 1000
         for value in [b"</text><script>", bytes(range(256)), "\uffff".encode(), b"", b"x" * (1 << 20)]:
@@ -103,7 +108,7 @@ def test_text() -> None:
 
 
 def test_truth(options: argparse.Namespace) -> None:
-    """Under chaos and kill -9, each band ends with its database's value, and linearizable keys have no anomaly."""
+    """Under chaos and kill -9, each node's last value in the timeline matches its database, and linearizable keys show no anomaly."""
     keys = [f"{level}/{n}" for level in ("one", "quorum", "linearizable") for n in range(15)]
     with dev_cluster("--chaos", str(options.seed)) as cluster, ThreadPoolExecutor() as pool:
         end = time.monotonic() + (20 if options.ci else 90)
@@ -118,19 +123,19 @@ def test_truth(options: argparse.Namespace) -> None:
                 cluster.ask(f"n{rng.randint(1, 3)}", method, f"/kv/{key}?{query}", value)
 
         clients = pool.map(client, range(4))
-        wait_until("the load has run", lambda: time.monotonic() > end, 100)
+        wait_until("the load has finished", lambda: time.monotonic() > end, 100)
         for node in cluster.nodes():
             if node["pid"]:
                 os.kill(node["pid"], signal.SIGKILL)
         list(clients)
         databases = {f"n{node['node']}": next(pathlib.Path(node["data_dir"]).glob("*.db")) for node in cluster.nodes()}
         compared = sum(compare(cluster, databases, key) for key in keys)
-        note(f"{compared} of {3 * len(keys)} bands equal their database; the others end in a gap")
+        note(f"{compared} of {3 * len(keys)} timeline bands match their node's database; the others end in a gap")
         assert compared > 2.5 * len(keys)
 
 
 def compare(cluster: DevCluster, databases: dict[str, pathlib.Path], key: str) -> int:
-    """Returns the number of bands that do not end in a gap."""
+    """Compares each node's timeline band with its database. Returns how many were compared, skipping those that end in a gap."""
 
     def stored(node: str) -> object:
         with contextlib.closing(sqlite3.connect(f"file:{databases[node]}?mode=ro", uri=True)) as database:
@@ -150,4 +155,4 @@ def compare(cluster: DevCluster, databases: dict[str, pathlib.Path], key: str) -
         return all(band == stored(node) for node, band in bands.items()) and [bands]
 
     # Chaos restarts the nodes, so a repair can fall between the two reads.
-    return len(wait_until(f"the bands of {key} equal the databases", bands_if_equal, 5)[0])
+    return len(wait_until(f"the timeline of {key} matches the databases", bands_if_equal, 5)[0])

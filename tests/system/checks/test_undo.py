@@ -1,4 +1,4 @@
-"""Mistakes and losses that a backup undoes, while clients use the cluster."""
+"""Uses backups to recover from mistakes and data loss while clients keep using the cluster."""
 
 import argparse
 import json
@@ -22,7 +22,7 @@ FLAGS = json.dumps({"banner": "Sale", "orders_a_minute": 10**6})
 
 def a3(*arguments: object, code: int = 0) -> str:
     done = subprocess.run([program(), *map(str, arguments)], stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
-    assert done.returncode == code, f"a3 {arguments} ended with {done.returncode}:\n{done.stdout}{done.stderr}"
+    assert done.returncode == code, f"a3 {arguments} exited with code {done.returncode}:\n{done.stdout}{done.stderr}"
     return done.stdout if "json" in arguments else done.stdout + done.stderr
 
 
@@ -44,7 +44,7 @@ def use(cluster: Cluster) -> Node:
 
 
 def lose_all(cluster: Cluster) -> None:
-    """Starts a new cluster of this version at the same addresses."""
+    """Destroys all nodes, and starts an empty cluster with the current binary at the same addresses."""
     for node in cluster.nodes:
         node.kill()
         shutil.rmtree(node.data)
@@ -62,7 +62,7 @@ def cluster(tmp_path: pathlib.Path) -> Iterator[Cluster]:
 
 @pytest.mark.gate
 def test_prefix(cluster: Cluster) -> None:
-    """A prefix comes back with new versions, and no other key changes."""
+    """The keys under a prefix are restored with new versions, and no other key changes."""
     node = cluster.nodes[0]
     for key in ("config", "config/changed", "config/gone", "config/same", "orders/1", "state"):
         assert node.put(key, b"\xffold", ttl="1h").ok
@@ -87,12 +87,12 @@ def test_prefix(cluster: Cluster) -> None:
     for key in ("config/changed", "config/gone", "state"):
         assert node.get(key).body == b"\xffold" and abs(after[key]["expires_at_ms"] - saved[key]["expires_at_ms"]) < 15_000
     a3(*undo)
-    assert exported(node) == after, "a repeat writes nothing"
+    assert exported(node) == after, "repeating the restore writes nothing"
 
 
 @pytest.mark.gate
 def test_damage(cluster: Cluster) -> None:
-    """Damage is found before a key is written, and before an older backup is deleted."""
+    """A damaged backup is detected before any key is written, and before an older backup is deleted."""
     node = cluster.nodes[0]
     node.put("key", b"value")
     older, last = back_up(), back_up()
@@ -119,7 +119,7 @@ def test_damage(cluster: Cluster) -> None:
 
 @pytest.mark.gate
 def test_lost_cluster(cluster: Cluster) -> None:
-    """Clients write before and during a restore. Their writes stay and are named, and versions rise."""
+    """Writes made before and during a restore are preserved and reported, and versions keep increasing."""
     node, keys = cluster.nodes[0], [f"key-{number:010}" for number in range(200)]
     store_many([node.http], len(keys))
     for counter in ("early", "late"):
@@ -150,7 +150,7 @@ def test_tables(cluster: Cluster) -> None:
 
 
 def test_purged(cluster: Cluster) -> None:
-    """A restore into a cluster that has purged tombstones fails, and names the way on."""
+    """A restore into a cluster that has purged tombstones fails, and explains how to proceed."""
     store_many([cluster.nodes[0].http], 1000)
     back_up()
     with Cluster(count=1, rf=1, GC_GRACE="2s") as new:
@@ -170,17 +170,21 @@ def open_shop(node: Node) -> list[Worker]:
 
 
 def wait_for_banner(workers: list[Worker], banner: str) -> None:
-    wait_until(f"the mirrors have {banner}", lambda: all(worker.front_page().get("banner") == banner for worker in workers), 60)
+    wait_until(
+        f"every worker shows the banner {banner}",
+        lambda: all(worker.front_page().get("banner") == banner for worker in workers),
+        60,
+    )
 
 
 def test_shop_mistake(cluster: Cluster) -> None:
-    """While a shop sells, its flags and a Terraform state of 3 MB are destroyed, and come back."""
+    """While a shop takes orders, its flags and a 3 MB Terraform state are destroyed and then restored."""
     node, state = cluster.nodes[0], json.dumps({"serial": 7, "resources": "x" * 3_000_000}).encode()
     workers = open_shop(node)
     assert node.ask("POST", "/tfstate/terraform/prod", state).ok
-    # Few orders each, as the default limit applies while the flags are gone.
+    # Each customer places only a few orders, because the default rate limit applies while the flags are missing.
     customers = [Customer("ada", workers)]
-    wait_until("the shop sells", lambda: customers[0].bought, 60)
+    wait_until("the shop makes a sale", lambda: customers[0].bought, 60)
     back_up()
     customers[0].leave()
     customers.append(Customer("bob", workers))
@@ -189,13 +193,13 @@ def test_shop_mistake(cluster: Cluster) -> None:
     note(a3("restore", "backups", "--prefix", "flags/", "--overwrite", "--yes"))
     wait_for_banner(workers, "Sale")
     assert node.ask("POST", "/tfstate/terraform/prod", b'{"serial": 8}').ok
-    wait_until("the shop sells more", lambda: len(customers[1].bought) > 3, 60)
+    wait_until("the shop makes more sales", lambda: len(customers[1].bought) > 3, 60)
     a3("restore", "backups", "--prefix", "terraform/prod", "--overwrite", "--yes")
-    check(node.ask("GET", "/tfstate/terraform/prod").body == state, "the state is back")
+    check(node.ask("GET", "/tfstate/terraform/prod").body == state, "the Terraform state is restored")
     customers[1].leave()
     sold = sum(len(customer.bought) for customer in customers)
     charged = sum(int(line["value"]) for line in exported(node, "charged/").values())
-    check((int(node.get("stock/mug").body), charged) == (10_000 - sold, PRICE * sold), f"stock and charges fit all {sold} orders")
+    check((int(node.get("stock/mug").body), charged) == (10_000 - sold, PRICE * sold), f"stock and charges match all {sold} orders")
 
 
 @pytest.mark.parametrize("version", ["current", "0.3.0"])
@@ -210,9 +214,9 @@ def test_shop_loss(tmp_path: pathlib.Path, version: str) -> None:
 
         def buy(cookie: dict[str, str], order: int) -> None:
             assert decided(ports, "PUT", f"/orders/{order}", None, cookie).ok
-            wait_until("a leader ships", lambda: any(key.endswith(f"/{order}") and "shipped" in line["value"]
+            wait_until("the leader ships the order", lambda: any(key.endswith(f"/{order}") and "shipped" in line["value"]
                                                      for key, line in exported(node, "orders/").items()), 60)
-            wait_until("a leader has its key", lambda: node.get("leaders/shipping").ok, 60)
+            wait_until("a worker holds the leader key", lambda: node.get("leaders/shipping").ok, 60)
             issued.append([order_of(node.get(key).version) for key in ("stock/mug", "leaders/shipping")])
 
         ada = log_in(ports, "ada")
@@ -221,18 +225,21 @@ def test_shop_loss(tmp_path: pathlib.Path, version: str) -> None:
         buy(ada, 2)
         lose_all(cluster)
         wait_for_banner(workers, "Mugs!")
-        wait_until("a worker leads the new cluster", lambda: node.get("leaders/shipping").ok, 60)
+        wait_until("a worker becomes the leader on the new cluster", lambda: node.get("leaders/shipping").ok, 60)
         bob = log_in(ports, "bob")
         note(a3("restore", "backups"))
         wait_for_banner(workers, "Sale")
         buy(bob, 3)
         buy(ada, 4)
-        check(all(new > lost for lost, new in zip(*issued[1:3], strict=True)), "the stock's ETag and the fence are above the lost ones")
-        check(int(node.get("stock/mug").body) == 10_000 - 3, "only the order between backup and loss is gone")
+        check(
+            all(new > lost for lost, new in zip(*issued[1:3], strict=True)),
+            "the stock's ETag and the fencing token are higher than before the loss",
+        )
+        check(int(node.get("stock/mug").body) == 10_000 - 3, "only the order placed after the backup and before the failure is lost")
 
 
 def test_many_keys(options: argparse.Namespace, tmp_path: pathlib.Path) -> None:
-    """`--verify`, the preview and `du` need no more memory for ten times the keys."""
+    """`--verify`, `--dry-run` and `du` use about the same amount of memory for ten times as many keys."""
     os.chdir(tmp_path)
     debian("time", "/usr/bin/time")
     peaks: dict[str, int] = {}

@@ -1,4 +1,4 @@
-"""The wheel and the npm packages, for a user who has neither Rust nor a3. The commands are those of docs/operations/install.md."""
+"""Installs the wheel and the npm packages as docs/operations/install.md describes, for a user who has neither Rust nor a3."""
 
 import contextlib
 import json
@@ -23,7 +23,7 @@ FIRST_PUT_SECONDS = 10
 
 
 class User:
-    """Has the packages in the current folder, and only a shell, Node.js and uv on the PATH."""
+    """A user who has the packages in the current directory, and only a shell, Node.js and uv on the PATH."""
 
     def __init__(self, folder: pathlib.Path, *packages: str) -> None:
         debian("nodejs", "node")
@@ -38,7 +38,7 @@ class User:
         for name in ("sh", "bash", "dirname", "realpath", "node", "npm", "npx", "uv", "uvx"):
             (self.tools / name).symlink_to(str(shutil.which(name, path=known)))
         os.environ.update(PATH=str(self.tools), UV_PYTHON=sys.executable, UV_CACHE_DIR=str(folder / "uv"))
-        os.environ.update(npm_config_audit="false", npm_config_yes="false")  # npx must not download a package that it misses.
+        os.environ.update(npm_config_audit="false", npm_config_yes="false")  # npx must not download missing packages.
         os.chdir(folder)
 
     def pip_install(self) -> None:
@@ -62,7 +62,7 @@ def processes_with(variable: str) -> Iterator[int]:
 
 
 def serve_and_stop(typed: str) -> None:
-    """A terminal signals the whole process group, and `kill` only the first process."""
+    """Stops a cluster in three ways. A terminal signals the whole process group, whereas `kill` signals only the parent."""
     for how, send, number in (
         ("Ctrl-C", os.killpg, signal.SIGINT),
         ("SIGTERM", os.kill, signal.SIGTERM),
@@ -70,30 +70,34 @@ def serve_and_stop(typed: str) -> None:
     ):
         with serving(typed) as process:
             send(process, number)
-        note(f"{how} leaves no process and no data")
+        note(f"{how} leaves no processes or data behind")
 
 
 @contextlib.contextmanager
 def serving(typed: str) -> Iterator[int]:
-    """Yields the id of the process once its cluster has taken a PUT, and then waits until all is gone."""
+    """Yields the process ID once the cluster has accepted a PUT, and then waits until its processes and data are gone."""
     with tempfile.TemporaryDirectory() as data, contextlib.ExitStack() as held:
         port, begin = adjacent_ports(6, held), time.monotonic()
         # All processes of the command inherit this variable.
-        mark = f"TMPDIR={data}"
-        line = f"exec /usr/bin/env --default-signal {shlex.quote(mark)} {typed} --base-port {port} --mesh-base-port {port + 3}"
+        marker = f"TMPDIR={data}"
+        line = f"exec /usr/bin/env --default-signal {shlex.quote(marker)} {typed} --base-port {port} --mesh-base-port {port + 3}"
         process = subprocess.Popen(["sh", "-c", line], stdin=subprocess.DEVNULL, start_new_session=True)
         try:
-            wait_until("a PUT", lambda: process.poll() is not None or Client(port).ask("PUT", "/kv/name", "anas").ok, 120)
+            wait_until(
+                "the cluster accepts a PUT",
+                lambda: process.poll() is not None or Client(port).ask("PUT", "/kv/name", "anas").ok,
+                120,
+            )
             assert process.poll() is None and list(pathlib.Path(data).glob("a3-*/node3"))
             seconds = time.monotonic() - begin
-            aim(seconds < FIRST_PUT_SECONDS, f"`{typed}` takes a PUT after {seconds:.1f} s")
+            aim(seconds < FIRST_PUT_SECONDS, f"`{typed}` accepts a PUT after {seconds:.1f} s")
             yield process.pid
-            wait_until("all processes end", lambda: not any(processes_with(mark)), 60)
+            wait_until("all processes exit", lambda: not any(processes_with(marker)), 60)
             assert not list(pathlib.Path(data).glob("a3-*/node*"))
         finally:
-            for left in processes_with(mark):
+            for pid in processes_with(marker):
                 with contextlib.suppress(ProcessLookupError):
-                    os.kill(left, signal.SIGKILL)
+                    os.kill(pid, signal.SIGKILL)
             process.wait()
 
 
@@ -104,7 +108,7 @@ def check_exit_code_and_streams(*launcher: str) -> None:
 
 
 def test_pip(tmp_path: pathlib.Path) -> None:
-    """pip installs a cluster, and the tests of the FastAPI shop find it."""
+    """pip installs a working binary, and the FastAPI shop's tests find it."""
     User(tmp_path, "wheel").pip_install()
     serve_and_stop("venv/bin/a3 dev")
     check_exit_code_and_streams("venv/bin/a3-store")
@@ -117,31 +121,31 @@ def test_uvx(tmp_path: pathlib.Path) -> None:
     """uvx runs a cluster from the wheel. The first start includes the installation."""
     User(tmp_path, "wheel")
     serve_and_stop(command(PAGE, "uvx"))
-    # Here the program is not beside Python.
+    # With `uv run`, the binary is not in the same directory as Python.
     test = "import os, a3_store.testing as t; os.environ['PATH'] = ''; t.Cluster().close()"
     download("uv", "run", "--no-project", "--with", str(next(tmp_path.glob("*.whl"))), "python", "-c", test)
 
 
 def test_npm(tmp_path: pathlib.Path) -> None:
-    """npm installs a cluster without running a script, and the tests of the Express shop find it."""
+    """npm installs a working binary without running install scripts, and the Express shop's tests find it."""
     user = User(tmp_path, "npm")
     copy_example("express")
     user.npm_install()
     serve_and_stop(command(PAGE, "npx"))
     serve_and_stop("node_modules/.bin/a3-store dev")
     check_exit_code_and_streams("npx", "a3-store")
-    note(run("node", "--test")[-200:])  # `npm test` would put the program on the PATH.
+    note(run("node", "--test")[-200:])  # `npm test` would put the binary on the PATH.
 
 
 @pytest.mark.parametrize("kind", ["wheel", "npm"])
 def test_client_alone(kind: str, tmp_path: pathlib.Path) -> None:
-    """Without a packaged program, `a3-store` says what is missing, or takes that of the PATH."""
+    """Without a bundled binary, `a3-store` uses the one on the PATH or explains what is missing."""
     user = User(tmp_path, kind, "--target", "any")
     if kind == "wheel":
         user.pip_install()
         launcher = "venv/bin/a3-store"
     else:
-        # The registry of the programs is a closed port.
+        # Point the registry for the binary packages at a closed port.
         pathlib.Path(".npmrc").write_text(f"@a3-store:registry=http://127.0.0.1:{free_ports(1)[0]}\nfetch-retries=0\n")
         user.npm_install()
         assert (
@@ -156,7 +160,7 @@ def test_client_alone(kind: str, tmp_path: pathlib.Path) -> None:
 
 @pytest.mark.gate
 def test_wrong_program() -> None:
-    """No package gets the name of one platform and the program of another."""
+    """The build refuses to package a binary for the wrong platform."""
     done = subprocess.run([os.path.join(ROOT, "packaging", "build"), "wheel", "--target", "aarch64-apple-darwin"],
                           env={**os.environ, "A3_BINARY": program()}, capture_output=True, text=True, check=False)
     check(done.returncode == 1 and "is not a program for aarch64-apple-darwin" in done.stderr, done.stderr)
