@@ -8,7 +8,7 @@ use a3_types::{CompareDepth, Epoch, Hlc, Key, LeafSet, Slot};
 use super::kv::request::{FailureKind, NewContent, Outcome, Put};
 use super::shared::reply_inbox::ReplyInbox;
 use super::testing::fakes::{FakeClock, FakePeers, FakeStore, new_disk, topology};
-use super::testing::parts::options;
+use super::testing::parts::{new_parts, options};
 use super::testing::world::{SeededEntropy, Tasks};
 use super::*;
 use crate::clock::PEER_CLOCK_TIMEOUT;
@@ -224,4 +224,26 @@ async fn only_instances_of_the_topology_get_records() {
         assert_eq!(outdated, Ok(PeerReply::WrongEpoch { epoch: Epoch(1) }));
     }
     tasks.crash();
+}
+
+/// A database that is still being rebuilt may come from the predecessor's backup.
+#[tokio::test(start_paused = true)]
+async fn database_of_a_predecessor_is_a_rollback_once_the_rebuild_is_over() {
+    for rebuilding in [true, false] {
+        let store = FakeStore::new();
+        {
+            let mut disk = store.disk.lock();
+            disk.topology = Some(topology(1, 3, 2));
+            disk.identity = disk.identity.successor(InstanceId(uuid::Uuid::from_u128(99)));
+            disk.identity.rebuilding = rebuilding;
+        }
+        let parts = new_parts(FakePeers::new(), &store, &FakeClock::at(NOW_MS), &Arc::default());
+        let detector = RollbackDetector::new(&parts);
+
+        let check = tokio::time::timeout(Duration::from_secs(60), detector.check_disk_at_startup());
+        let has_passed = matches!(check.await, Ok(Ok(())));
+
+        assert_eq!(has_passed, rebuilding);
+        assert_eq!(detector.wait_reason().is_none(), rebuilding);
+    }
 }

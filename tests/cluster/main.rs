@@ -7,6 +7,7 @@ mod backup;
 mod client;
 #[path = "../released/former_names.rs"]
 mod former_names;
+mod healing;
 mod load;
 mod nodes;
 mod security;

@@ -33,6 +33,21 @@ fn keys_that_a_lagging_replica_still_has_are_not_listed() {
     assert_eq!(world.all(&request("", "", 1)).unwrap().0, []);
 }
 
+/// One replica has missed the last three deletes, and the other omits their tombstones.
+#[test]
+fn deleted_key_is_not_listed_if_its_tombstone_was_omitted() {
+    let live = Keys::from([("a".to_owned(), vec![(true, 0, 9)])]);
+    let mut world = with_leading_tombstones(live, SCAN_ROWS_MAX + 3, (2, 2));
+    let lagging = world.replicas.get_mut(&NodeNum(2)).unwrap();
+    for copy in lagging.rows.values_mut().skip(SCAN_ROWS_MAX).take(3) {
+        *copy = Some(outline(0, true));
+    }
+
+    let page = world.page(request("", "", 10)).unwrap();
+
+    assert_eq!(page.items.iter().map(|item| &item.key).collect::<Vec<_>>(), [&key("a")]);
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { cases: 24, ..ProptestConfig::default() })]
 

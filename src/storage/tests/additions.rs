@@ -121,3 +121,30 @@ fn changes_to_our_own_schema_are_damage() {
         assert!(!is_accepted, "{sql}");
     }
 }
+
+#[test]
+fn only_conflicting_additions_are_removed() {
+    let conn = database_of_version(SCHEMA_VERSION);
+    conn.execute_batch("CREATE TABLE notes (note); CREATE VIEW names AS SELECT 1; ANALYZE")
+        .unwrap();
+
+    schema::remove_conflicts(&conn, SCHEMA_VERSION).unwrap();
+
+    assert_eq!(conn.execute_batch("DROP TABLE notes; DROP VIEW names"), Ok(()));
+    assert_eq!(schema::has_additions(&conn), Ok(false));
+}
+
+#[test]
+fn different_quotes_and_line_endings_are_not_damage() {
+    for sql in [
+        "ALTER TABLE tombstones RENAME TO graves; ALTER TABLE graves RENAME TO tombstones",
+        "PRAGMA writable_schema = ON;
+         UPDATE sqlite_schema SET sql = replace(sql, char(10), char(13, 10))",
+    ] {
+        let conn = database_of_version(SCHEMA_VERSION);
+
+        conn.execute_batch(sql).unwrap();
+
+        assert_eq!(schema::is_intact(&conn), Ok(true), "{sql}");
+    }
+}

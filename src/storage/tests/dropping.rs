@@ -12,7 +12,7 @@ const DROPPED_SLOT: Slot = Slot(7);
 const KEPT_SLOT: Slot = Slot(8);
 
 /// Generates keys that hash to this slot, in no particular order.
-fn keys_of(slot: Slot) -> impl Iterator<Item = Key> {
+pub(super) fn keys_of(slot: Slot) -> impl Iterator<Item = Key> {
     (0u32..).map(|n| key(&format!("k{n}"))).filter(move |key| key.token(seed()).slot() == slot)
 }
 
@@ -20,7 +20,7 @@ fn only(slot: Slot) -> SlotSet {
     [slot].into_iter().collect()
 }
 
-fn put(key: &Key, content: Content) -> ReplicaRequest {
+pub(super) fn put(key: &Key, content: Content) -> ReplicaRequest {
     ReplicaRequest::Write { key: key.clone(), record: record(key, 5, content) }
 }
 
@@ -61,7 +61,7 @@ fn count(conn: &rusqlite::Connection, table: &str) -> u32 {
     conn.query_row(&format!("SELECT count(*) FROM {table}"), [], |row| row.get(0)).unwrap()
 }
 
-fn connect(dir: &Path) -> rusqlite::Connection {
+pub(super) fn connect(dir: &Path) -> rusqlite::Connection {
     let conn = rusqlite::Connection::open(dir.join("a3.db")).unwrap();
     conn.busy_timeout(Duration::from_secs(20)).unwrap();
     conn
@@ -270,4 +270,33 @@ fn damaged_rows_are_dropped_except_registers_of_unknown_keys() {
 fn dropping_a_slot_always_syncs() {
     let drop = Mutation::DropSlot { seed: seed(), slot: DROPPED_SLOT };
     assert!(drop.always_syncs());
+}
+
+#[test]
+fn floor_stays_until_the_last_row_is_dropped() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open(dir.path());
+    let keys = keys_of(DROPPED_SLOT).take(STEP_ROWS_MAX + 1);
+    call_all(&*store, keys.map(|key| put(&key, Content::value("v"))).collect());
+    let floor = Floor { written: Hlc(3), version: version(3), ballot: ballot(3) };
+    wait(store.raise_floors(vec![(DROPPED_SLOT, floor)]));
+
+    wait(store.mutate(Mutation::DropSlot { seed: seed(), slot: DROPPED_SLOT }));
+
+    assert_eq!(store.floor(DROPPED_SLOT).floor, floor);
+}
+
+#[test]
+fn damaged_row_is_not_deleted_once_it_has_been_repaired() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open(dir.path());
+    call(&*store, write("k", 5, "v"));
+    connect(dir.path()).execute("UPDATE records SET value = x'00'", []).unwrap();
+    call(&*store, write("k", 6, "repaired"));
+
+    let slot = key("k").token(seed()).slot();
+    let deleted = wait(store.delete_damaged(slot, vec![(slot.0.into(), b"k".to_vec())]));
+
+    assert_eq!(deleted, 0);
+    assert_eq!(value_of(call(&*store, read("k"))), Some("repaired".into()));
 }

@@ -5,6 +5,7 @@ mod backup;
 mod changes;
 mod damage;
 mod dropping;
+mod durability;
 mod failures;
 mod model;
 mod purge;
@@ -18,6 +19,7 @@ mod scan;
 mod space;
 mod suspect_slots;
 pub(crate) mod system;
+mod transfer;
 mod tree;
 
 use std::collections::BTreeMap;

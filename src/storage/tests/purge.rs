@@ -8,6 +8,7 @@ use a3_types::{
     SlotSet, SlotSurvey,
 };
 
+use super::dropping::connect;
 use super::rare::{eventually, wait};
 use super::register::ballot;
 use super::*;
@@ -438,4 +439,37 @@ fn tombstone_list_is_added_to_an_older_database() {
     let store = open(dir.path());
     let survey = wait(store.survey(only("k"))).remove(0);
     assert_eq!((survey.tombstones, survey.oldest), (1, Some(Hlc(5))));
+}
+
+/// The scan listed the key as a tombstone or as an orphaned register, and then a request arrived.
+#[test]
+fn purge_keeps_a_key_that_has_changed_since_the_scan() {
+    for (listed_at, request) in [(Some(Hlc(5)), write("k", 6, "v")), (None, prepare("k", 20))] {
+        let dir = tempfile::tempdir().unwrap();
+        let store = open(dir.path());
+        call(&*store, request);
+        wait(store.raise_floors(vec![(slot("k"), floor(9, 9))]));
+
+        let outcome = wait(store.mutate(Mutation::Purge {
+            seed: seed(),
+            drop: drop_request("k", floor(9, 9), 9)[0],
+            age: ANY_AGE,
+            keys: vec![(b"k".to_vec(), listed_at)],
+        }));
+
+        assert_eq!(outcome, MutationOutcome::Purged(DropResult::default()), "{listed_at:?}");
+    }
+}
+
+#[test]
+fn purge_keeps_a_tombstone_whose_register_is_damaged() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open(dir.path());
+    call_all(&*store, vec![delete("k", 5), prepare("k", 20)]);
+    wait(store.raise_floors(vec![(slot("k"), floor(9, 9))]));
+    connect(dir.path()).execute("UPDATE registers SET promised_hlc = 0", []).unwrap();
+
+    let dropped = wait(store.drop_tombstones(drop_request("k", floor(9, 9), 9), ANY_AGE));
+
+    assert_eq!(dropped, DropResult::default());
 }

@@ -5,6 +5,7 @@ use std::fs;
 use rusqlite::Connection;
 
 use super::*;
+use crate::database::connection::{PAGE_BYTES, keep_log_on_close};
 
 /// Leaves a crashed member in `dir`, whose key `last` exists only in the log. Its identity file
 /// from before that run is kept as `identity.old`.
@@ -99,4 +100,53 @@ fn log_is_not_applied_to_older_files() {
     fs::rename(dir.path().join("identity.old"), dir.path().join("identity")).unwrap();
 
     assert_replaced(dir.path(), &original, "git checkout");
+}
+
+#[test]
+fn merged_log_is_not_lost_if_a_view_is_added_later() {
+    let dir = tempfile::tempdir().unwrap();
+    let original = crash_before_checkpoint(dir.path());
+
+    shell(dir.path(), "SELECT count(*) FROM records");
+    shell(dir.path(), "CREATE VIEW one AS SELECT 1");
+
+    assert_intact(dir.path(), &original);
+}
+
+/// A crash in the middle of a commit leaves valid frames, followed by one with a wrong checksum.
+#[test]
+fn merged_log_is_not_lost_if_its_last_commit_was_torn() {
+    let dir = tempfile::tempdir().unwrap();
+    let original = crash_before_checkpoint(dir.path());
+    keep_log_on_close(&shell(dir.path(), "DELETE FROM records"));
+    let log = dir.path().join("a3.db-wal");
+    let mut bytes = fs::read(&log).unwrap();
+    *bytes.last_mut().unwrap() ^= 1;
+    fs::write(&log, bytes).unwrap();
+
+    shell(dir.path(), "SELECT count(*) FROM records");
+
+    assert_intact(dir.path(), &original);
+}
+
+#[test]
+fn log_is_lost_if_it_has_pages_beyond_the_end_of_the_database() {
+    let dir = tempfile::tempdir().unwrap();
+    crash_before_checkpoint(dir.path());
+
+    fs::remove_file(dir.path().join("a3.db-wal")).unwrap();
+    let database = fs::File::options().write(true).open(dir.path().join("a3.db")).unwrap();
+    database.set_len(PAGE_BYTES).unwrap();
+
+    assert_eq!(find_problem(dir.path()).unwrap(), Some(DatabaseProblem::LogLost));
+}
+
+#[test]
+fn log_that_a_shell_leaves_after_a_clean_shutdown_is_no_problem() {
+    let dir = tempfile::tempdir().unwrap();
+    member(dir.path());
+
+    keep_log_on_close(&shell(dir.path(), "CREATE VIEW one AS SELECT 1"));
+
+    assert_eq!(find_problem(dir.path()).unwrap(), None);
 }

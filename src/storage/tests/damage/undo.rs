@@ -97,3 +97,32 @@ fn consent_does_not_replace_a_missing_database() {
 
     assert_eq!(pending_problem(dir.path()), Some(DatabaseProblem::Missing));
 }
+
+#[test]
+fn unused_consent_does_not_cover_a_later_loss() {
+    let dir = tempfile::tempdir().unwrap();
+    crash_before_checkpoint(dir.path());
+    let [database, away] = ["a3.db", "away"].map(|name| dir.path().join(name));
+    fs::rename(&database, &away).unwrap();
+    accept_loss(dir.path()).unwrap();
+    open(dir.path()).close();
+
+    fs::rename(&away, &database).unwrap();
+    fs::remove_file(dir.path().join("a3.db-wal")).unwrap();
+    open(dir.path()).close();
+
+    assert_eq!(pending_problem(dir.path()), Some(DatabaseProblem::LogLost));
+}
+
+#[test]
+fn log_of_another_run_is_not_applied_when_the_loss_is_accepted() {
+    let dir = tempfile::tempdir().unwrap();
+    let original = crash_before_checkpoint(dir.path());
+    fs::rename(dir.path().join("identity.old"), dir.path().join("identity")).unwrap();
+
+    accept_loss(dir.path()).unwrap();
+    let store = open(dir.path());
+
+    assert_eq!(store.identity().instance, original.instance);
+    assert_eq!(value_of(call(&*store, read("last"))), None);
+}

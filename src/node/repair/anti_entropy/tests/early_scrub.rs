@@ -90,3 +90,32 @@ async fn manual_repair_restores_unnoticed_damage_on_any_member() {
         assert!(pair.record(node, "k").is_some());
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn started_driver_restores_known_damage_early_and_other_damage_later() {
+    let pair = pair_with_damage_on(&[ONE]);
+    pair.compare(CompareDepth::Deep).await;
+
+    pair.drivers[&ONE].start();
+    sleep(Duration::from_secs(3)).await;
+    assert_eq!(pair.damaged_rows(), [0, 0], "the early scrub is running");
+
+    pair.damage(ONE, "k", false);
+    sleep(Duration::from_secs(600)).await;
+    assert_eq!(pair.damaged_rows(), [0, 0], "the daily scrub is running");
+    assert!(pair.record(ONE, "k").is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn early_scrub_is_repeated_if_a_replica_did_not_reply() {
+    let pair = pair_with_damage_on(&[ONE]);
+    pair.compare(CompareDepth::Deep).await;
+
+    pair.wire.overloaded_calls.store(u64::MAX, Ordering::Relaxed);
+    let _ = timeout(Duration::from_secs(600), pair.drivers[&ONE].early_scrub_loop()).await;
+    assert_eq!(pair.damaged_rows(), [1, 0]);
+
+    pair.wire.overloaded_calls.store(0, Ordering::Relaxed);
+    pair.run_early_scrubs().await;
+    assert_eq!(pair.damaged_rows(), [0, 0]);
+}

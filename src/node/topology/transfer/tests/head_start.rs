@@ -2,7 +2,11 @@
 
 use a3_ports::testing::ModelStore;
 use a3_protocol::topology::change::{TopologyRequest, begin};
-use a3_types::{Accepted, IdempotencyHistory, Leaf, OpId};
+use a3_types::limits::RESULTS_PER_PAGE_MAX;
+use a3_types::{
+    Accepted, DiskReport, IdempotencyHistory, IdempotencyId, IdempotencyRecord, IdempotentResult,
+    Leaf, OpId, ResultId,
+};
 
 use super::*;
 
@@ -38,6 +42,9 @@ impl Wiring for RealSources {
                 if !self.without_pages.lock().contains(&to) =>
             {
                 node.handle_fetch_slot(epoch, slot, leaves, after).await
+            }
+            PeerRequest::FetchResults { epoch, slot, after } => {
+                node.handle_fetch_results(epoch, slot, after).await
             }
             _ => Err(PeerError::Unreachable),
         };
@@ -98,6 +105,21 @@ impl Cluster {
         }
         self.routing.install(Arc::clone(topology));
         self.routing.set_rebuilding(false);
+    }
+
+    /// Lets node 1 learn, while it is serving, that node 2 has purged the slot without it.
+    fn miss_purge(&self, slot: Slot, floor: Floor) {
+        self.routing.set_rebuilding(false);
+        self.stores[1].raise_floor(floor);
+
+        let report = DiskReport {
+            node: NodeNum(2),
+            instance: self.stores[1].disk.lock().identity.instance,
+            epoch: Epoch(1),
+            marks: Vec::new(),
+            floors: vec![(slot, floor.written)],
+        };
+        self.transfer.parts.missed.update(|floors| floors.insert(&report));
     }
 
     fn token(&self, key: &Key) -> Token {
@@ -366,4 +388,67 @@ async fn row_that_sources_have_is_never_missing_during_catch_up() {
         [&old, &purged, &new].map(|key| cluster.local_version(key)),
         [Some(5), None, Some(20)]
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn replica_that_missed_a_purge_drops_the_purged_key() {
+    let cluster = cluster(2);
+    let purged = key("k");
+    let slot = cluster.token(&purged).slot();
+    cluster.put(1, &purged, &record(&purged, 5, Some("old")));
+    cluster.miss_purge(slot, floor(9));
+
+    let refetch = Arc::clone(&cluster.transfer).refetch_missed_slots_loop();
+    let _ = tokio::time::timeout(Duration::from_secs(10), refetch).await;
+
+    assert_eq!(cluster.local_version(&purged), None);
+    assert_eq!(cluster.stores[0].slot_floor(slot).floor, floor(9));
+}
+
+#[tokio::test(start_paused = true)]
+async fn replica_that_missed_a_purge_does_not_send_the_slot() {
+    let cluster = cluster(2);
+    cluster.miss_purge(Slot(3), floor(9));
+
+    let reply = cluster.transfer.handle_fetch_slot(Epoch(1), Slot(3), LeafSet::ALL, None).await;
+
+    assert!(matches!(reply, Err(PeerError::Refused(_))), "{reply:?}");
+}
+
+/// With the floor stored, the replica could never find out that it still has purged keys.
+#[tokio::test(start_paused = true)]
+async fn catch_up_does_not_hide_a_missed_purge() {
+    let cluster = cluster(3);
+    let n3_leaving =
+        Arc::new(begin(&topology(1, 3, 2), &TopologyRequest::Leave(NodeNum(3))).unwrap());
+    cluster.start_change(&n3_leaving);
+    cluster.stores[2].raise_floor(floor(9));
+
+    let catch_up = Arc::clone(&cluster.transfer).follow_topology();
+    let _ = tokio::time::timeout(Duration::from_secs(60), catch_up).await;
+
+    let is_shared =
+        |slot: &Slot| n3_leaving.previous_replicas(*slot) == Some(&[NodeNum(3), NodeNum(1)]);
+    let slot = Slot::all().find(is_shared).unwrap();
+    assert!(cluster.transfer.status.lock().caught_up);
+    assert_eq!(cluster.stores[0].slot_floor(slot).floor, Floor::default());
+}
+
+#[tokio::test(start_paused = true)]
+async fn rebuild_fetches_every_page_of_idempotency_results() {
+    let cluster = cluster(2);
+    let count = RESULTS_PER_PAGE_MAX + 1;
+    for key in 0..count as u128 {
+        let result = IdempotencyRecord {
+            request: IdempotencyId { key, request: 0 },
+            answer: IdempotentResult::Created,
+            version: version(5),
+            until_ms: NOW_MS + 60_000,
+        };
+        cluster.stores[1].rows().results.insert((Slot(3), ResultId(key)), result);
+    }
+
+    cluster.rebuild().await;
+
+    assert_eq!(cluster.stores[0].rows().results.len(), count);
 }

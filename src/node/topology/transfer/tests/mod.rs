@@ -295,3 +295,32 @@ async fn replaced_instance_requests_no_slots_and_yields() {
     assert!(futures_util::poll!(&mut run).is_pending());
     assert_eq!((world.sources.requests(2), world.sources.requests(3)), (0, 0));
 }
+
+#[tokio::test(start_paused = true)]
+async fn damaged_record_is_rejected_even_in_the_right_slot() {
+    let ring = world().routing.ring().unwrap();
+    let key = key("k");
+    let slot = ring.token(&key).slot();
+    let intact =
+        Record::new(&key, Version::plain(Hlc(1), WriterId(1)), Hlc(1), Content::value("v"));
+    let damaged = Record { content: Content::value("w"), ..intact.clone() };
+
+    let verify = |record| verify_entries(&ring, slot, vec![(key.clone(), Some(record), None)]);
+
+    assert!(verify(intact).is_ok());
+    assert!(verify(damaged).is_err());
+}
+
+/// An empty page would count as a complete copy of the slot.
+#[tokio::test(start_paused = true)]
+async fn slot_is_served_only_by_its_home_replicas() {
+    let world = world();
+    world.routing.set_rebuilding(false);
+    world.routing.install(topology(2, 3, 2));
+    let ring = world.routing.ring().unwrap();
+    let slot = Slot::all().find(|slot| !ring.placement(*slot).is_home(NodeNum(1))).unwrap();
+
+    let reply = world.transfer.handle_fetch_slot(Epoch(2), slot, LeafSet::ALL, None).await;
+
+    assert!(matches!(reply, Err(PeerError::Refused(_))), "{reply:?}");
+}

@@ -244,6 +244,20 @@ fn operation_with_a_lost_accept_is_completed_or_unknown() {
     }
 }
 
+/// Others may have completed the write and deleted the key, and the purge left no trace of that.
+#[test]
+fn operation_is_unknown_if_its_first_accept_is_below_the_floor() {
+    let mut replicas = Replicas::new(3);
+    let mut mine = machine(1, create());
+    outcomes(&mut replicas, &mut mine, &[(10, [ALL, &[1], &[]])]);
+
+    for cell in &mut replicas.cells {
+        cell.floor = Floor { written: Hlc(25), version: v(25, 0), ballot: b(25) };
+    }
+
+    assert_eq!(outcomes(&mut replicas, &mut mine, &[(30, EVERYWHERE)]), ["unknown"]);
+}
+
 /// At the second accept, no reply shows the state that was built on the first one.
 #[test]
 fn operation_is_unknown_if_others_built_on_its_first_accept() {
