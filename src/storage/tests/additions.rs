@@ -148,3 +148,14 @@ fn different_quotes_and_line_endings_are_not_damage() {
         assert_eq!(schema::is_intact(&conn), Ok(true), "{sql}");
     }
 }
+
+#[test]
+fn migration_drops_a_users_index_whose_name_it_needs() {
+    let mut conn = database_of_version(1);
+    conn.execute_batch("CREATE TABLE notes (note); CREATE INDEX result_log ON notes (note)")
+        .unwrap();
+
+    migrate(&mut conn).unwrap();
+
+    assert_eq!(schema::is_intact(&conn), Ok(true));
+}

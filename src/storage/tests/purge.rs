@@ -10,7 +10,7 @@ use a3_types::{
 
 use super::dropping::connect;
 use super::rare::{eventually, wait};
-use super::register::ballot;
+use super::register::{accepted, ballot};
 use super::*;
 use crate::query::tombstones::PURGE_BATCH_KEYS_MAX;
 
@@ -472,4 +472,20 @@ fn purge_keeps_a_tombstone_whose_register_is_damaged() {
     let dropped = wait(store.drop_tombstones(drop_request("k", floor(9, 9), 9), ANY_AGE));
 
     assert_eq!(dropped, DropResult::default());
+}
+
+#[test]
+fn purge_keeps_a_register_whose_results_a_retry_may_need() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open(dir.path());
+    let tombstone = record(&key("k"), 5, Content::Tombstone);
+    let with_result = Box::new(accepted(5, Some(tombstone), 1));
+    let accept = ReplicaRequest::Accept { key: key("k"), accepted: with_result, next: ballot(5) };
+    call_all(&*store, vec![accept, delete("k", 5)]);
+    wait(store.raise_floors(vec![(slot("k"), floor(9, 9))]));
+
+    let retention = RegisterRetention { promised_up_to: Hlc(4), ..ANY_AGE };
+    let dropped = wait(store.drop_tombstones(drop_request("k", floor(9, 9), 9), retention));
+
+    assert_eq!(dropped, DropResult { tombstones: 1, ..DropResult::default() });
 }

@@ -1,4 +1,4 @@
-//! Slot transfers on SQLite, which splits a slot into pages, unlike the model store.
+//! Transfers and scans of a slot. Unlike the model store, SQLite reads a large slot in parts.
 
 use a3_ports::{HashTreeStore, Refusal, TransferStore};
 use a3_types::{Floor, Leaf, Slot};
@@ -88,6 +88,18 @@ fn scan_of_a_whole_slot_finds_a_damaged_promise() {
     let contents = wait(store.leaf_contents(SLOT, leaves));
 
     assert_eq!(contents.lost, [key.as_bytes()]);
+}
+
+#[test]
+fn scan_of_selected_leaves_continues_past_its_first_chunk() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open(dir.path());
+    let keys = fill(&store, 5, 1 << 20);
+
+    let leaves = keys.iter().map(|key| Leaf::from_token(key.token(seed()))).collect();
+    let contents = wait(store.leaf_contents(SLOT, leaves));
+
+    assert_eq!(contents.intact.len(), keys.len());
 }
 
 #[test]

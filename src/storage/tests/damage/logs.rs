@@ -6,6 +6,7 @@ use rusqlite::Connection;
 
 use super::*;
 use crate::database::connection::{PAGE_BYTES, keep_log_on_close};
+use crate::database::schema::SCHEMA_VERSION;
 
 /// Leaves a crashed member in `dir`, whose key `last` exists only in the log. Its identity file
 /// from before that run is kept as `identity.old`.
@@ -107,7 +108,8 @@ fn merged_log_is_not_lost_if_a_view_is_added_later() {
     let dir = tempfile::tempdir().unwrap();
     let original = crash_before_checkpoint(dir.path());
 
-    shell(dir.path(), "SELECT count(*) FROM records");
+    // The pragma puts page 1 into the log, as any commit does that grows the database.
+    shell(dir.path(), &format!("PRAGMA user_version = {SCHEMA_VERSION}"));
     shell(dir.path(), "CREATE VIEW one AS SELECT 1");
 
     assert_intact(dir.path(), &original);

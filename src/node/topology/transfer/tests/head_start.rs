@@ -452,3 +452,19 @@ async fn rebuild_fetches_every_page_of_idempotency_results() {
 
     assert_eq!(cluster.stores[0].rows().results.len(), count);
 }
+
+/// The new topology may have dropped the slot, and then the floor would cover missing rows.
+#[tokio::test(start_paused = true)]
+async fn missed_floor_is_not_stored_if_the_epoch_changes_during_the_fetch() {
+    let cluster = cluster(2);
+    cluster.miss_purge(Slot(3), floor(9));
+    let routing = Arc::clone(&cluster.routing);
+    *cluster.sources.before_request.lock() = Some(Box::new(move || {
+        routing.install(topology(2, 2, 2));
+    }));
+
+    let refetch = Arc::clone(&cluster.transfer).refetch_missed_slots_loop();
+    let _ = tokio::time::timeout(Duration::from_secs(10), refetch).await;
+
+    assert_eq!(cluster.stores[0].slot_floor(Slot(3)).floor, Floor::default());
+}
