@@ -20,6 +20,9 @@ class Raised(Exception):
     error: str
     may_be_applied: bool
 
+    def __str__(self) -> str:
+        return self.error
+
 
 @dataclass
 class Remote:
