@@ -3,16 +3,17 @@
 // Held writes are sent one at a time, in call order. If they all woke at once, an older value could
 // overwrite a newer one. For the same reason, a new write queues behind those that are still held.
 //
-// One write per round trip is too slow for a busy key. In a long queue of plain puts, only the
-// newest determines the final value, so it waits for all the others while they run concurrently.
+// One write per round trip is too slow for a busy key. In a long queue of blind writes
+// (unconditional puts and deletes), only the newest determines the final state, so it waits for all
+// the others while they run concurrently.
 "use strict";
 
 const { DEADLINE_MARGIN } = require("./deadlines.js");
 const { StoreError, closedError } = require("./errors.js");
 const { now, sleep } = require("./time.js");
 
-// A plain put beyond this position supersedes the plain puts ahead of it.
-const ORDERED_PUTS_MAX = 16;
+// A blind write beyond this position supersedes the blind writes ahead of it.
+const ORDERED_BLIND_WRITES_MAX = 16;
 // The queue of a busy key would never drain. So writes beyond this position wait for the queue
 // without joining it, and then run concurrently again.
 const POSITION_MAX = 256;
@@ -22,7 +23,7 @@ const POLL_INTERVAL = 0.02;
 /** A write's position in the queue of each key that it writes. */
 class Ticket {
   isDone = false;
-  /** Whether a later put will overwrite this one, which then need not wait for its turn. */
+  /** Whether a later write will replace this one, which then need not wait for its turn. */
   isSuperseded = false;
   resolve = () => {};
   /** @type {Promise<void>} */
@@ -31,14 +32,21 @@ class Ticket {
   /**
    * @param {string[]} keys
    * @param {Ticket[]} ahead The writes that must finish first.
-   * @param {boolean} isPlainPut
+   * @param {string} [blindMethod] The HTTP method, if this is a blind write.
    */
-  constructor(keys, ahead, isPlainPut) {
+  constructor(keys, ahead, blindMethod) {
     this.keys = keys;
     this.ahead = ahead;
-    this.isPlainPut = isPlainPut;
+    this.blindMethod = blindMethod;
     /** @type {number} */
     this.position = 1 + ahead.reduce((last, { position }) => Math.max(last, position), 0);
+  }
+
+  /** @param {Ticket} earlier */
+  mayOvertake(earlier) {
+    // If a delete overtook a put, the deleted key would come back.
+    if (this.blindMethod === "DELETE" && earlier.blindMethod === "PUT") return false;
+    return this.isSuperseded;
   }
 }
 
@@ -83,13 +91,14 @@ class HeldWrites {
   /**
    * Returns a ticket if a write of these keys has to wait. The caller must pass it to `leave`.
    * @param {string[]} keys
+   * @param {string} [blindMethod]
    */
-  enter(keys, isPlainPut = false) {
+  enter(keys, blindMethod) {
     if (!this.#heldUntil.size && !this.#queues.size) return undefined;
     const ahead = new Set(keys.flatMap((key) => [...(this.#queues.get(key) ?? [])]));
     if (!ahead.size && this.#releaseTime(keys) <= now()) return undefined;
 
-    const ticket = new Ticket(keys, [...ahead], isPlainPut);
+    const ticket = new Ticket(keys, [...ahead], blindMethod);
     if (ticket.position <= POSITION_MAX)
       for (const key of keys)
         this.#queues.set(key, (this.#queues.get(key) ?? new Set()).add(ticket));
@@ -108,13 +117,13 @@ class HeldWrites {
     const firstRelease = this.#releaseTime(keys);
     if (firstRelease > deadline) throw timeoutError();
 
-    // Only a put that is not rejected above may release the others from their order.
-    const hasOnlyPlainPuts = ticket.isPlainPut && ahead.every((earlier) => earlier.isPlainPut);
-    if (hasOnlyPlainPuts && ticket.position > ORDERED_PUTS_MAX)
+    // Only a write that is not rejected above may release the others from their order.
+    const areAllBlind = ticket.blindMethod && ahead.every((earlier) => earlier.blindMethod);
+    if (areAllBlind && ticket.position > ORDERED_BLIND_WRITES_MAX)
       for (const earlier of ahead) earlier.isSuperseded = true;
 
     for (let earlier; (earlier = ahead.pop());) {
-      while (!earlier.isDone && !ticket.isSuperseded) {
+      while (!earlier.isDone && !ticket.mayOvertake(earlier)) {
         const stalledAt = Math.max(firstRelease, this.#progressAt) + timeout;
         if (now() > Math.min(stalledAt, deadline)) throw timeoutError();
         await Promise.race([earlier.done, sleep(POLL_INTERVAL)]);

@@ -17,7 +17,7 @@ const { fromBase64, randomId, toBytes, toText } = require("./platform.js");
  * @property {Record<string, string>} [headers]
  * @property {string | Uint8Array} [body]
  * @property {string[]} [writtenKeys] Set only for writes.
- * @property {boolean} [isPlainPut] Whether it replaces the value regardless of earlier writes.
+ * @property {string} [blindMethod] The method, if its effect does not depend on earlier writes.
  * @property {string} [route] Requests with the same route have the same home replica.
  * @property {(response: Response) => void} [inspect] Throws if a 200 response actually reports a
  *   failure.
@@ -123,7 +123,7 @@ function write(method, key, options, defaultLevel) {
     headers,
     body: value === undefined ? undefined : toBytes(value),
     writtenKeys: [check.key(key)],
-    isPlainPut: method === "PUT" && !dependsOnEarlierWrites(options),
+    blindMethod: method === "PATCH" || dependsOnEarlierWrites(options) ? undefined : method,
   });
 }
 

@@ -278,7 +278,7 @@ class Transport {
       firstNode,
       onRetry,
     } = sendOptions;
-    const { route, writtenKeys } = request;
+    const { route, writtenKeys, blindMethod } = request;
     const { link, attemptTimeout } = this;
     this.#testFollower?.follower.checkUnambiguous();
 
@@ -287,7 +287,7 @@ class Transport {
     const closeCount = this.#closeCount;
     const isClosed = () => isCall && this.cancelOnClose && closeCount !== this.#closeCount;
 
-    const ticket = isCall && writtenKeys && link.heldWrites.enter(writtenKeys, request.isPlainPut);
+    const ticket = isCall && writtenKeys && link.heldWrites.enter(writtenKeys, blindMethod);
     let attempts;
     let abandonedUntil = 0;
     let hasSucceeded = false;

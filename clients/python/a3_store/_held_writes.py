@@ -3,8 +3,9 @@
 Held writes are sent one at a time, in call order. If they all woke at once, an older value could
 overwrite a newer one. For the same reason, a new write queues behind those that are still held.
 
-One write per round trip is too slow for a busy key. In a long queue of plain puts, only the newest
-determines the final value, so it waits for all the others while they run concurrently.
+One write per round trip is too slow for a busy key. In a long queue of blind writes (unconditional
+puts and deletes), only the newest determines the final state, so it waits for all the others while
+they run concurrently.
 """
 
 import os
@@ -17,8 +18,8 @@ from ._errors import StoreError, closed_error
 from ._io import Io, Signal
 from ._settings import Address
 
-# A plain put beyond this position supersedes the plain puts ahead of it.
-ORDERED_PUTS_MAX = 16
+# A blind write beyond this position supersedes the blind writes ahead of it.
+ORDERED_BLIND_WRITES_MAX = 16
 # The queue of a busy key would never drain. So writes beyond this position wait for the queue
 # without joining it, and then run concurrently again.
 POSITION_MAX = 256
@@ -38,15 +39,23 @@ def _mutex() -> threading.RLock:
 class Ticket:
     """A write's position in the queue of each key that it writes."""
 
-    def __init__(self, keys: Sequence[str], ahead: set["Ticket"], is_plain_put: bool) -> None:
+    def __init__(self, keys: Sequence[str], ahead: set["Ticket"], blind_method: str | None) -> None:
         self.keys = keys
-        self.is_plain_put = is_plain_put
+        self.blind_method = blind_method
+        """The HTTP method, if this is a blind write."""
         self.position: int = 1 + max((ticket.position for ticket in ahead), default=0)
         self.ahead: list[Ticket] = sorted(ahead, key=lambda ticket: ticket.position)
         """The writes that must finish first."""
         self.done = Signal()
         self.superseded = Signal()
-        """Set if a later put will overwrite this one, which then need not wait for its turn."""
+        """Set if a later write will replace this one, which then need not wait for its turn."""
+
+    def signals_to_pass(self, earlier: "Ticket") -> list[Signal]:
+        """Returns the signals that each end the wait for an earlier write."""
+        # If a delete overtook a put, the deleted key would come back.
+        if self.blind_method == "DELETE" and earlier.blind_method == "PUT":
+            return [earlier.done]
+        return [earlier.done, self.superseded]
 
 
 class HeldWrites:
@@ -79,7 +88,7 @@ class HeldWrites:
                 held[key] = max(deadline + DEADLINE_MARGIN, held.get(key, 0))
             self._held_until = held
 
-    def enter(self, keys: Sequence[str], is_plain_put: bool) -> Ticket | None:
+    def enter(self, keys: Sequence[str], blind_method: str | None) -> Ticket | None:
         """Returns a ticket if the write has to wait. The caller must pass it to `leave`."""
         if not (self._held_until or self._queues):
             return None
@@ -91,9 +100,9 @@ class HeldWrites:
             if not ahead and self._release_time(keys) <= monotonic():
                 return None
 
-            ticket = Ticket(keys, ahead, is_plain_put)
-            has_only_plain_puts = is_plain_put and all(earlier.is_plain_put for earlier in ahead)
-            if has_only_plain_puts and ticket.position > ORDERED_PUTS_MAX:
+            ticket = Ticket(keys, ahead, blind_method)
+            are_all_blind = blind_method and all(earlier.blind_method for earlier in ahead)
+            if are_all_blind and ticket.position > ORDERED_BLIND_WRITES_MAX:
                 for earlier in ahead:
                     earlier.superseded.set()
 
@@ -109,15 +118,15 @@ class HeldWrites:
         """
         first_release = self._release_time(ticket.keys)
         while ticket.ahead:
-            earlier = ticket.ahead.pop()
-            while not (earlier.done.is_set or ticket.superseded.is_set):
+            signals = ticket.signals_to_pass(ticket.ahead.pop())
+            while not any(signal.is_set for signal in signals):
                 remaining = max(first_release, self._progress_at) + timeout - monotonic()
                 if remaining <= 0:
                     raise StoreError(
                         "timed out: an earlier write of this key may still be in transit, "
                         "so this one was not sent"
                     )
-                await io.wait(stop, earlier.done, ticket.superseded, timeout=remaining)
+                await io.wait(stop, *signals, timeout=remaining)
                 if stop.is_set:
                     raise closed_error()
 

@@ -58,8 +58,8 @@ class Request:
     answered_by: int | None = None
     keys: Sequence[str] = ()
     """The keys that it writes."""
-    is_plain_put: bool = False
-    """Whether it replaces the value regardless of earlier writes."""
+    blind_method: str | None = None
+    """The method, if its effect does not depend on earlier writes."""
     abandoned_until: float | None = None
     """The deadline of the last attempt that may still be in transit."""
 
@@ -110,7 +110,7 @@ def write(
         headers,
         is_write=True,
         keys=(key,),
-        is_plain_put=method == "PUT" and not depends_on_earlier_writes,
+        blind_method=None if depends_on_earlier_writes else method,
     )
 
 

@@ -100,7 +100,7 @@ class Transport:
         release_permit = None
         has_succeeded = False
         was_slow = False
-        ticket = routes.held_writes.enter(keys, request.is_plain_put) if is_call and keys else None
+        ticket = routes.held_writes.enter(keys, request.blind_method) if is_call and keys else None
         try:
             if ticket:
                 self._log_hold()
