@@ -155,7 +155,7 @@ async fn run_repair(
         let result = if request.dry_run {
             driver.compare(*peer, CompareDepth::Keys, &request.chunks, progress).await.map(drop)
         } else {
-            driver.repair(*peer, &request.chunks, true, progress).await
+            driver.repair(*peer, &request.chunks, progress).await
         };
         match result {
             Ok(()) => {}

@@ -162,8 +162,9 @@ impl AntiEntropy {
         let Some(ring) = self.parts.routing.ring() else { return };
         for peer in self.peers_sharing_slots(&ring).into_iter().filter(|peer| include(*peer)) {
             if self.check_ready(peer).is_ok() {
-                // `repair` already logs and counts failures, and the next round will try again.
-                let _ = self.repair(peer, &[], false, &OperationProgress::default()).await;
+                let progress = OperationProgress::default();
+                // A failure has already been logged and counted, and the next round will try again.
+                let _ = self.run_and_report(&RoundTask::new(peer, &progress)).await;
             }
         }
     }
@@ -195,7 +196,10 @@ impl AntiEntropy {
     }
 
     /// Waits for any running repair, then runs one round with `peer`. An empty `chunks` selects all
-    /// chunks. See also [`RoundTask::include_unhashed`].
+    /// chunks.
+    ///
+    /// The caller expects the replicas to be in sync afterward. So unlike a background round, this
+    /// one also covers recent writes, and slots whose hashes are being recomputed.
     ///
     /// # Errors
     /// See [`RoundError`].
@@ -203,13 +207,19 @@ impl AntiEntropy {
         &self,
         peer: NodeNum,
         chunks: &[u8],
-        include_unhashed: bool,
         progress: &OperationProgress,
     ) -> Result<(), RoundError> {
+        let defaults = RoundTask::new(peer, progress);
+        let task = RoundTask { include_unhashed: true, include_recent: true, chunks, ..defaults };
+        self.run_and_report(&task).await
+    }
+
+    /// Runs a round that modifies data, and reports its result in the metrics and the logs.
+    async fn run_and_report(&self, task: &RoundTask<'_>) -> Result<(), RoundError> {
+        let RoundTask { peer, progress, .. } = *task;
         let (sent_before, received_before) = progress.sent_and_received();
-        let task = RoundTask { include_unhashed, chunks, ..RoundTask::new(peer, progress) };
         let result = progress
-            .unless_aborted(self.run_exclusive(&task))
+            .unless_aborted(self.run_exclusive(task))
             .await
             .unwrap_or(Err(RoundError::Aborted));
 

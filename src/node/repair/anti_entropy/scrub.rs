@@ -294,7 +294,7 @@ impl AntiEntropy {
         let partners = self.peers_sharing_slots(&ring);
         for peer in &partners {
             if !self.parts.health.is_reachable(*peer)
-                || self.repair(*peer, &[], true, &OperationProgress::default()).await.is_err()
+                || self.repair(*peer, &[], &OperationProgress::default()).await.is_err()
             {
                 log::warn!(
                     %peer,
@@ -330,7 +330,12 @@ impl AntiEntropy {
         progress: &OperationProgress,
     ) -> Result<(), RoundError> {
         let _guard = self.repair_lock.lock().await;
-        let task = RoundTask { replacements: Some(newest), ..RoundTask::new(peer, progress) };
+        let task = RoundTask {
+            // However recent a damaged record is, its write will not arrive a second time.
+            include_recent: true,
+            replacements: Some(newest),
+            ..RoundTask::new(peer, progress)
+        };
         self.scrub_round(&task, slot, leaves).await
     }
 }

@@ -15,6 +15,8 @@ pub(super) struct RoundTask<'a> {
     /// Whether to include slots whose hashes are being recomputed after a crash. Such slots have to
     /// be compared record by record.
     pub(super) include_unhashed: bool,
+    /// Whether to include records whose writes may still be in flight.
+    pub(super) include_recent: bool,
     /// The chunks to compare, or empty for all of them.
     pub(super) chunks: &'a [u8],
     /// The purge cutoff and the slots to verify, if this round precedes a purge (see
@@ -27,13 +29,14 @@ pub(super) struct RoundTask<'a> {
 }
 
 impl<'a> RoundTask<'a> {
-    /// Returns the default task, which repairs all differences with `peer`.
+    /// Returns the default task, which is a background round with `peer`.
     pub(super) fn new(peer: NodeNum, progress: &'a OperationProgress) -> Self {
         Self {
             peer,
             depth: CompareDepth::Keys,
             should_repair: true,
             include_unhashed: false,
+            include_recent: false,
             chunks: &[],
             purge_scope: None,
             replacements: None,
@@ -43,8 +46,7 @@ impl<'a> RoundTask<'a> {
 
     /// Returns the latest timestamp to compare, or `None` to skip only the writes in flight.
     pub(super) fn compare_up_to(&self) -> Option<Hlc> {
-        if self.replacements.is_some() {
-            // However recent a damaged record is, its write will not arrive a second time.
+        if self.include_recent {
             return Some(Hlc(u64::MAX));
         }
         self.purge_scope.map(|(cutoff, _)| cutoff)

@@ -143,6 +143,7 @@ async fn lost_promise_sets_database_aside_after_peers_have_its_rows() {
     let pair = pair();
     pair.put(ONE, "k", 1, "x");
     pair.put(ONE, "only here", 1, "x");
+    pair.put(ONE, "just written", NOW_MS, "x");
     pair.damage(ONE, "k", true);
 
     pair.cut(true);
@@ -153,4 +154,5 @@ async fn lost_promise_sets_database_aside_after_peers_have_its_rows() {
     pair.scrub(ONE).await;
     assert!(pair.wire.stores[&ONE].is_set_aside());
     assert!(pair.record(OTHER, "only here").is_some());
+    assert!(pair.record(OTHER, "just written").is_some());
 }

@@ -3,6 +3,7 @@
 mod damage;
 mod early_scrub;
 mod moving;
+mod recent;
 mod uncounted;
 
 use std::collections::BTreeMap;
@@ -152,8 +153,12 @@ impl Pair {
 
     async fn round(&self) -> (u64, u64) {
         let progress = OperationProgress::default();
-        self.drivers[&ONE].repair(OTHER, &[], true, &progress).await.unwrap();
+        self.drivers[&ONE].repair(OTHER, &[], &progress).await.unwrap();
         progress.sent_and_received()
+    }
+
+    async fn background_round(&self) {
+        self.drivers[&ONE].run_rounds(|peer| peer == OTHER).await;
     }
 
     async fn compare(&self, depth: CompareDepth) -> PairConvergence {
@@ -227,7 +232,7 @@ async fn comparison_lists_differing_keys_and_since_when() {
     );
     assert!(pair.record(OTHER, "a").is_none(), "a comparison changes nothing");
 
-    pair.round().await;
+    pair.background_round().await;
     assert!(pair.record(OTHER, "young").is_none(), "a recent write is not repaired");
     let view = pair.drivers[&OTHER].convergence(CompareDepth::Keys).await.unwrap();
     let [(ONE, OTHER, Ok(agreed))] = &view.pairs[..] else { panic!("{view:?}") };
@@ -244,7 +249,7 @@ async fn only_requested_chunks_are_repaired() {
 
     let chunk = chunk_of("k0");
     let progress = OperationProgress::default();
-    pair.drivers[&ONE].repair(OTHER, &[chunk], true, &progress).await.unwrap();
+    pair.drivers[&ONE].repair(OTHER, &[chunk], &progress).await.unwrap();
 
     for n in 0..50 {
         let name = format!("k{n}");
@@ -259,10 +264,7 @@ async fn aborted_round_stops_at_its_next_step() {
     let progress = OperationProgress::default();
     progress.abort();
 
-    assert_eq!(
-        pair.drivers[&ONE].repair(OTHER, &[], true, &progress).await,
-        Err(RoundError::Aborted)
-    );
+    assert_eq!(pair.drivers[&ONE].repair(OTHER, &[], &progress).await, Err(RoundError::Aborted));
     assert!(pair.record(OTHER, "a").is_none());
 }
 
@@ -306,7 +308,7 @@ async fn damaged_record_from_peer_is_not_stored() {
     pair.put(OTHER, "k", 2, "better");
     pair.wire.corrupt_replies.store(true, Ordering::Relaxed);
 
-    let result = pair.drivers[&ONE].repair(OTHER, &[], true, &OperationProgress::default()).await;
+    let result = pair.drivers[&ONE].repair(OTHER, &[], &OperationProgress::default()).await;
     assert!(matches!(result, Err(RoundError::Peer(PeerError::Protocol(_)))), "{result:?}");
     assert_eq!(pair.record(ONE, "k").map(|r| r.content), Some(Content::value("good")));
 }
@@ -341,8 +343,7 @@ async fn overloaded_peer_is_retried_a_limited_number_of_times() {
 
     for rejections in [&pair.wire.overloaded_calls, &pair.wire.overloaded_writes] {
         rejections.store(500, Ordering::Relaxed);
-        let result =
-            pair.drivers[&ONE].repair(OTHER, &[], true, &OperationProgress::default()).await;
+        let result = pair.drivers[&ONE].repair(OTHER, &[], &OperationProgress::default()).await;
         assert_eq!(result, Err(RoundError::Peer(PeerError::Overloaded)));
         rejections.store(0, Ordering::Relaxed);
     }
@@ -358,7 +359,7 @@ async fn queued_repair_can_be_aborted() {
     let pair = pair();
     let _guard = pair.drivers[&ONE].repair_lock.lock().await;
     let progress = OperationProgress::default();
-    let repair = pair.drivers[&ONE].repair(OTHER, &[], true, &progress);
+    let repair = pair.drivers[&ONE].repair(OTHER, &[], &progress);
     let aborting = async { progress.abort() };
     assert_eq!(futures_util::future::join(repair, aborting).await.0, Err(RoundError::Aborted));
 }
@@ -370,7 +371,7 @@ async fn rebuilding_node_is_not_compared() {
 
     pair.routing.set_rebuilding(true);
     assert_eq!(
-        pair.drivers[&ONE].repair(OTHER, &[], true, &OperationProgress::default()).await,
+        pair.drivers[&ONE].repair(OTHER, &[], &OperationProgress::default()).await,
         Err(RoundError::Rebuilding)
     );
     let reply = pair.drivers[&OTHER].handle_chunk_hash(ONE, Epoch(1), SlotSet::NONE, &[]);

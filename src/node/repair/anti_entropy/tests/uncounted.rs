@@ -41,11 +41,11 @@ async fn uncounted_slots_are_repaired() {
 #[tokio::test(start_paused = true)]
 async fn background_rounds_leave_out_uncounted_slots() {
     let (pair, _) = uncounted_pair();
-    let progress = OperationProgress::default();
-    pair.drivers[&ONE].repair(OTHER, &[], false, &progress).await.unwrap();
+    pair.background_round().await;
+    assert_eq!(pair.requests(), ["hashes"]);
     assert_eq!(
-        (progress.sent_and_received(), pair.record(OTHER, "a")),
-        ((0, 0), None),
+        (pair.record(ONE, "b"), pair.record(OTHER, "a")),
+        (None, None),
         "a later round compares their hashes"
     );
 }
