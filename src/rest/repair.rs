@@ -151,7 +151,8 @@ struct OperationEvent {
 #[schema(as = Repair)]
 #[serde(deny_unknown_fields)]
 pub struct RepairBody {
-    /// If true, differences are counted but not repaired. The default is false.
+    /// If true, differences are counted but not repaired, and writes from the last five seconds
+    /// are ignored. The default is false.
     #[schema(required = false, default = false)]
     pub dry_run: bool,
     /// The chunks to repair, from 0 to 15. The default is all of them.

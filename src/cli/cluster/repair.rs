@@ -28,7 +28,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// and restores those that are damaged or missing.
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Repair {
-    /// Count the differences without repairing them.
+    /// Count the differences without repairing them. Ignores writes from the last five seconds.
     #[arg(long)]
     dry_run: bool,
     /// Which of the 16 chunks to compare, such as 0,3 [default: all].

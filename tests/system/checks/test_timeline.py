@@ -59,7 +59,7 @@ def test_repairs() -> None:
         assert cluster.ask("n1", "DELETE", f"/kv/{compared}").ok
         cluster.dev("kill", "n3")
         cluster.dev("start", "n2")
-        subprocess.run([program(), "repair", "--host", f"127.0.0.1:{cluster.port + 1}"], check=False)
+        subprocess.run([program(), "repair", "--host", f"127.0.0.1:{cluster.port + 1}"], check=True)
         shows(cluster, compared, node="n2", cause="anti-entropy", peer="n1", tombstone=True)
         assert cluster.ask("n1", "PUT", f"/kv/{read}?ttl=1s", "gold").ok
         shows(cluster, read, cause="expiry", tombstone=True)

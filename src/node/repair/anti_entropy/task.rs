@@ -43,14 +43,6 @@ impl<'a> RoundTask<'a> {
             progress,
         }
     }
-
-    /// Returns the latest timestamp to compare, or `None` to skip only the writes in flight.
-    pub(super) fn compare_up_to(&self) -> Option<Hlc> {
-        if self.include_recent {
-            return Some(Hlc(u64::MAX));
-        }
-        self.purge_scope.map(|(cutoff, _)| cutoff)
-    }
 }
 
 /// The newest copy that peers have of each damaged row.

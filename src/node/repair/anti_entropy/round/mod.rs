@@ -18,7 +18,7 @@ use a3_types::limits::{
     CHUNK_HASH_SPANS_MAX, DIFFERING_KEYS_BYTES_MAX, DIFFERING_KEYS_MAX, FETCH_RANGE_ENTRIES_MAX,
 };
 use a3_types::{
-    ChunkState, CompareDepth, Key, Leaf, LeafComparison, LeafDifference, LeafEntry,
+    ChunkState, CompareDepth, Hlc, Key, Leaf, LeafComparison, LeafDifference, LeafEntry,
     PairConvergence, Slot, SlotSet, Span, SyncStatus, Token,
 };
 use tokio::time::Instant;
@@ -39,6 +39,9 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 const COMPARISON_AGE_MAX: Duration = Duration::from_secs(2);
 /// The initial number of Merkle tree leaves per request; see [`Round::leaves_per_batch`].
 const INITIAL_LEAVES_PER_LIST: usize = 32;
+/// After this many attempts to finish one leaf, a round ignores the leaf's recent records.
+/// Otherwise, a large value that clients keep overwriting could fill every reply.
+const ATTEMPTS_WITH_RECENT_MAX: u32 = 8;
 
 struct Round<'a> {
     anti_entropy: &'a AntiEntropy,
@@ -57,6 +60,8 @@ struct Round<'a> {
     /// How many leaves to compare at a time. The number shrinks when the peer has to truncate its
     /// reply, and doubles otherwise.
     leaves_per_batch: usize,
+    /// How many replies in a row were truncated before the end of the current leaf.
+    attempts_at_leaf: u32,
     throttle: BackgroundThrottle<'a>,
     /// The keys that a dry run reports, truncated to fit into one reply.
     differing_keys: Vec<Key>,
@@ -115,6 +120,7 @@ impl AntiEntropy {
             differing_chunks: [false; Span::FANOUT],
             repaired_chunks: [false; Span::FANOUT],
             leaves_per_batch: INITIAL_LEAVES_PER_LIST,
+            attempts_at_leaf: 0,
             throttle: BackgroundThrottle::new(&self.parts.served),
             differing_keys: Vec::new(),
             differing_key_bytes: 0,
@@ -331,7 +337,7 @@ impl Round<'_> {
             leaves: leaves.to_vec(),
             held: held.iter().map(|(entry, _)| *entry).collect(),
             names_only: !self.task.should_repair,
-            up_to: self.task.compare_up_to(),
+            up_to: self.compare_up_to(),
         });
         let PeerReply::Differences(difference) = self.call_peer(request).await? else {
             return Err(unexpected_reply());
@@ -365,12 +371,14 @@ impl Round<'_> {
         // before the one that contains its last record.
         let synced_count = match last_leaf {
             Some(last_leaf) if more => match leaves.partition_point(|leaf| *leaf < last_leaf) {
-                // We made no progress and would get the same reply again, so skip the batch.
-                0 if stored == 0 => leaves.len(),
+                // We made no progress and would get the same reply again, so skip the leaf. Recent
+                // records are an exception, because their own writes may just have arrived first.
+                0 if stored == 0 && !self.includes_recent() => 1,
                 complete => complete,
             },
             _ => leaves.len(),
         };
+        self.attempts_at_leaf = if synced_count == 0 { self.attempts_at_leaf + 1 } else { 0 };
 
         // Adjust the batch size to the number of leaves that fit into one reply from the peer.
         self.leaves_per_batch = if synced_count < leaves.len() {
@@ -379,6 +387,18 @@ impl Round<'_> {
             (self.leaves_per_batch * 2).min(Leaf::PER_SLOT)
         };
         Ok(synced_count)
+    }
+
+    fn includes_recent(&self) -> bool {
+        self.task.include_recent && self.attempts_at_leaf < ATTEMPTS_WITH_RECENT_MAX
+    }
+
+    /// Returns the latest timestamp to compare, or `None` to skip only the writes in flight.
+    fn compare_up_to(&self) -> Option<Hlc> {
+        if self.includes_recent() {
+            return Some(Hlc(u64::MAX));
+        }
+        self.task.purge_scope.map(|(cutoff, _)| cutoff)
     }
 
     /// Adds keys to the result of a dry run.

@@ -4,6 +4,7 @@ mod damage;
 mod early_scrub;
 mod moving;
 mod recent;
+mod truncated;
 mod uncounted;
 
 use std::collections::BTreeMap;
@@ -43,6 +44,8 @@ struct Wire {
     cut: AtomicBool,
     /// A slot whose hashes become available after the next request for hashes.
     counted_after: Mutex<Option<(NodeNum, Slot)>>,
+    /// Runs while each reply with records is on its way.
+    after_range_reply: Mutex<Option<Box<dyn FnMut() + Send>>>,
 }
 
 impl Wiring for Wire {
@@ -89,6 +92,9 @@ impl Wiring for Wire {
                     for (_, record) in &mut result.records {
                         record.content = Content::Tombstone;
                     }
+                }
+                if let Some(callback) = self.after_range_reply.lock().as_mut() {
+                    callback();
                 }
                 reply
             }
