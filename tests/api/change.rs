@@ -176,11 +176,7 @@ async fn blocked_change_is_shown_in_the_ring_and_can_be_aborted() {
     cluster.stop(3).await;
     let node = cluster.at(1);
 
-    let accepted = eventually("three of four members start the change", async || {
-        let accepted = node.put("/cluster/members/n3", r#"{"weight":2}"#).await;
-        (accepted.status == 202).then(|| accepted.json())
-    })
-    .await;
+    let accepted = start_weight_change(&node).await;
     assert_eq!(accepted["member"], "n3");
 
     let since = &accepted["since"];
@@ -213,11 +209,44 @@ async fn blocked_change_is_shown_in_the_ring_and_can_be_aborted() {
             .all(|slot| names(&slot["before"]).len() == 3 && slot["before"] != slot["replicas"])
     );
 
-    let aborted = node.delete("/cluster/change").await;
-    assert_eq!((aborted.status, &aborted.json()["since"]), (200, since), "{aborted:?}");
+    abort_change(&node, since).await;
     node.delete("/cluster/change").await.problem(404, "no-such-change");
     let ring = node.get("/cluster/ring").await.json();
     assert_eq!((&ring["members"][2]["weight"], &ring["moving"]), (&1.into(), &Value::Null));
+}
+
+/// Starts doubling the weight of n3, and returns the change. On a busy machine, a vote can time out
+/// and still take effect, so a retry may find the change already in progress.
+async fn start_weight_change(node: &Client) -> Value {
+    let mut has_timed_out = false;
+    eventually("three of four members start the change", async || {
+        let response = node.put("/cluster/members/n3", r#"{"weight":2}"#).await;
+        if response.status == 202 {
+            return Some(response.json());
+        }
+
+        eprintln!("the change was not confirmed: {response:?}");
+        has_timed_out |= response.status == 504;
+        let change = node.get("/cluster/change").await;
+        (has_timed_out && change.status == 200).then(|| change.json())
+    })
+    .await
+}
+
+/// Aborts the change that started in epoch `since`. This vote can also take effect after a timeout.
+async fn abort_change(node: &Client, since: &Value) {
+    let mut has_timed_out = false;
+    let response = eventually("three of four members abort the change", async || {
+        let response = node.delete("/cluster/change").await;
+        has_timed_out |= response.status == 504;
+        (response.status != 504).then_some(response)
+    })
+    .await;
+
+    let was_already_aborted = has_timed_out && response.status == 404;
+    if !was_already_aborted {
+        assert_eq!((response.status, &response.json()["since"]), (200, since), "{response:?}");
+    }
 }
 
 #[tokio::test]
