@@ -14,7 +14,15 @@ from typing import Any
 from cluster import ROOT, WORK, Client, Failed, run, say
 from interface import Interface
 
-COMMITS = {"0.1.0": "833c39c", "0.2.0": "96f47f7", "0.3.0": "e051e1c", "0.4.0": "598b64c", "0.5.0": "cd01cd9", "0.6.0": "8385490"}
+COMMITS = {
+    "0.1.0": "833c39c",
+    "0.2.0": "96f47f7",
+    "0.3.0": "e051e1c",
+    "0.4.0": "598b64c",
+    "0.5.0": "cd01cd9",
+    "0.6.0": "8385490",
+    "0.7.0": "2d9cebf",
+}
 RELEASED = pathlib.Path(ROOT, "tests", "released")
 
 
