@@ -13,7 +13,7 @@ from cluster import Client, Cluster, Failed, Node, check, program, run, say, wai
 from faults.healing import in_step
 from release import Release, record, since
 
-# The problem codes of earlier releases, which their interface files do not list.
+# The problem codes of earlier releases, which interface.json does not list.
 PROBLEMS = [
     "bad-request", "bad-key", "bad-parameters", "bad-body", "bad-line", "cross-site", "no-such-key", "no-such-page",
     "no-such-operation", "no-such-member", "no-such-change", "method-not-allowed", "body-timeout", "conflict",
@@ -151,12 +151,12 @@ def records(path: str) -> dict[bytes, dict[str, Any]]:
 
 
 @pytest.mark.gate
-def test_interface(release: Release) -> None:
+def test_interface() -> None:
     """Every released command, flag, setting, metric, label, REST operation, parameter and problem code still exists."""
     with Cluster(rf=2, REQUEST_TIMEOUT="10s") as cluster:
         if not cluster.nodes[0].put("key", b"value").ok:
             raise Failed("could not store a key")
-        wanted = interface.names(release.interface())
+        wanted = interface.names(interface.released())
         gone = sorted(wanted - interface.names(interface.read(program(), cluster.nodes)))
         gone += [f"problem {code}" for code in PROBLEMS if cluster.nodes[0].ask("GET", f"/problems/{code}").status != 200]
         if gone:

@@ -1,17 +1,24 @@
 """A binary's public interface: its commands and flags, settings, metrics and REST operations.
 
-`read` returns it in the format of a release's `interface-*.json`. `names` flattens that into a set of strings, so that two
+`read` returns it in the format of `tests/released/interface.json`. `names` flattens that into a set of strings, so that two
 binaries can be compared with a set difference.
 """
 
 import json
+import pathlib
 import re
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from cluster import Node, run
+from cluster import ROOT, Node, run
 
 Interface = dict[str, Any]
+RELEASED_FILE = pathlib.Path(ROOT, "tests", "released", "interface.json")
+
+
+def released() -> Interface:
+    """Returns the interface of the newest release, which contains those of all earlier ones."""
+    return dict(json.loads(RELEASED_FILE.read_text()))
 
 
 def read(program: str, nodes: Iterable[Node]) -> Interface:

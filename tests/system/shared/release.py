@@ -1,4 +1,4 @@
-"""Past releases that we must stay compatible with: the data that each one wrote, its interface, and its binary."""
+"""Past releases that we must stay compatible with: the data that each one wrote, its sources, and its binary."""
 
 import functools
 import hashlib
@@ -12,7 +12,6 @@ from dataclasses import dataclass
 from typing import Any
 
 from cluster import ROOT, WORK, Client, Failed, run, say
-from interface import Interface
 
 COMMITS = {
     "0.1.0": "833c39c",
@@ -44,9 +43,6 @@ class Release:
 
     def path(self, name: str) -> str:
         return str(self.folder / name)
-
-    def interface(self) -> Interface:
-        return dict(json.loads((RELEASED / self.version / "interface.json").read_text()))
 
     def expected(self) -> dict[bytes, dict[str, Any]]:
         """What a GET of each key should return today, allowing for values that have expired since the release."""
