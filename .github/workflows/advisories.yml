@@ -19,5 +19,6 @@ jobs:
       - uses: actions/checkout@v7
         with:
           persist-credentials: false
-      - run: cargo install --locked cargo-deny
+      # Later versions may need a newer Rust. The check `lints` uses this version too.
+      - run: cargo install --locked cargo-deny@0.19.0
       - run: cargo deny --locked check advisories
