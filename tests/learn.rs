@@ -2,7 +2,7 @@
 //! `tests/system/run lessons` checks all built-in lessons.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
-mod waiting;
+mod support;
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Child, Command, Stdio};
@@ -10,7 +10,7 @@ use std::process::{Child, Command, Stdio};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
-use crate::waiting::{PORTS, are_free, free_ports};
+use crate::support::waiting::{PORTS, are_free, free_ports};
 
 /// A run of `a3 learn`, with a cluster and a temporary directory of its own.
 struct Learner {

@@ -1,7 +1,7 @@
 //! Cross-origin requests are rejected unless their origin is configured.
 
-use crate::client::{Client, Response};
 use crate::harness::{Cluster, Setup};
+use crate::support::client::{Client, Response};
 
 const APP_ORIGIN: &str = "https://app.example";
 const FOREIGN_ORIGIN: &str = "https://evil.example";

@@ -2,9 +2,9 @@
 
 use serde_json::{Value, json};
 
-use crate::client::{Client, Response, names};
 use crate::harness::{Cluster, Setup};
-use crate::waiting::eventually;
+use crate::support::client::{Client, Response, names};
+use crate::support::waiting::eventually;
 
 async fn plan(node: &Client, change: Value) -> Response {
     node.post("/cluster/plan", change.to_string()).await

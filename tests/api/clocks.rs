@@ -6,7 +6,7 @@ use serde_json::json;
 
 use crate::export_import::{counts, imported, line};
 use crate::harness::Cluster;
-use crate::waiting::eventually;
+use crate::support::waiting::eventually;
 
 /// Returns an export line whose version is `ahead_ms` in the future.
 pub(crate) fn line_ahead(key: &str, value: &str, ahead_ms: u64) -> String {

@@ -6,9 +6,9 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
-use crate::client::{Client, Response, names};
 use crate::harness::{Cluster, Setup};
-use crate::waiting::eventually;
+use crate::support::client::{Client, Response, names};
+use crate::support::waiting::eventually;
 
 type Headers<'a> = &'a [(&'a str, &'a str)];
 

@@ -5,9 +5,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use crate::client::Response;
 use crate::harness::Cluster;
-use crate::waiting::{WAIT_TIMEOUT, eventually};
+use crate::support::client::Response;
+use crate::support::waiting::{WAIT_TIMEOUT, eventually};
 
 const BROWSER: (&str, &str) =
     ("accept", "text/html,application/xhtml+xml,application/xml;q=0.9,*/*;q=0.8");

@@ -1,7 +1,7 @@
 //! Requests that fail with an error, and write nothing.
 
-use crate::client::{Client, Response};
 use crate::harness::Cluster;
+use crate::support::client::{Client, Response};
 
 /// Checks that a write failed with this problem, and returns the problem.
 async fn assert_rejected(

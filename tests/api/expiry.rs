@@ -3,9 +3,9 @@
 use a3::system::SystemClock;
 use a3_ports::Clock as _;
 
-use crate::client::{Client, Response};
 use crate::harness::{Cluster, Setup};
-use crate::waiting::eventually;
+use crate::support::client::{Client, Response};
+use crate::support::waiting::eventually;
 
 const LEVELS: [&str; 4] = ["one", "quorum", "all", "linearizable"];
 

@@ -4,8 +4,8 @@ use a3::system::SystemClock;
 use a3_ports::Clock as _;
 use serde_json::{Value, json};
 
-use crate::client::{Client, encoded};
 use crate::harness::{Cluster, Setup};
+use crate::support::client::{Client, encoded};
 
 const CSV: &[(&str, &str)] = &[("content-type", "text/csv")];
 

@@ -17,9 +17,9 @@ use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
-use crate::client::{Client, Response};
-use crate::seed::next_seed;
-use crate::waiting::{PORTS, eventually, free_ports};
+use crate::support::client::{Client, Response};
+use crate::support::seed::next_seed;
+use crate::support::waiting::{PORTS, eventually, free_ports};
 
 /// The contents of `/metrics` in these tests.
 pub(crate) const METRICS: &str = "# TYPE a3_test counter\na3_test 1\n";

@@ -2,9 +2,9 @@
 
 use serde_json::json;
 
-use crate::client::Client;
 use crate::export_import::{counts, exported, imported, refused};
 use crate::harness::Cluster;
+use crate::support::client::Client;
 
 /// The records that each of the sample files contains.
 const RECORDS: [(&str, &str); 3] = [("city", "Fes"), ("count", "007"), ("note", "a;b, c")];

@@ -5,10 +5,10 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use crate::client::Response;
 use crate::export_import::{counts, line};
 use crate::harness::{Cluster, Setup};
-use crate::waiting::eventually;
+use crate::support::client::Response;
+use crate::support::waiting::eventually;
 
 #[tokio::test]
 async fn stopping_node_ends_a_running_import() {

@@ -3,9 +3,9 @@
 use http_body_util::BodyExt as _;
 use serde_json::{Value, json};
 
-use crate::client::{Client, Response, encoded};
 use crate::harness::{Cluster, Setup};
-use crate::waiting::eventually;
+use crate::support::client::{Client, Response, encoded};
+use crate::support::waiting::eventually;
 
 fn keys(page: &Value) -> Vec<&str> {
     page["items"].as_array().unwrap().iter().map(|item| item["key"].as_str().unwrap()).collect()

@@ -20,8 +20,6 @@
 mod batch;
 mod browser;
 mod change;
-#[path = "../client/mod.rs"]
-mod client;
 mod clocks;
 mod conditions;
 mod console;
@@ -37,8 +35,8 @@ mod proxies;
 mod repair;
 mod responses;
 mod revocations;
-#[path = "../seed/mod.rs"]
-mod seed;
+#[path = "../support/mod.rs"]
+mod support;
 mod tfstate;
 mod tokens;
 mod tombstones;
@@ -47,6 +45,4 @@ mod traces;
 mod updates;
 mod values;
 mod views;
-#[path = "../waiting/mod.rs"]
-mod waiting;
 mod watch;

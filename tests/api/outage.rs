@@ -3,9 +3,9 @@
 
 use serde_json::{Value, json};
 
-use crate::client::{Client, names};
 use crate::harness::{Cluster, Setup};
-use crate::waiting::eventually;
+use crate::support::client::{Client, names};
+use crate::support::waiting::eventually;
 
 fn number(name: &str) -> u16 {
     name.trim_start_matches('n').parse().unwrap()

@@ -2,9 +2,9 @@
 
 use serde_json::{Value, json};
 
-use crate::client::{Response, names};
 use crate::harness::Cluster;
-use crate::waiting::eventually;
+use crate::support::client::{Response, names};
+use crate::support::waiting::eventually;
 
 const UNKNOWN: &str = "/operations/00000000-0000-0000-0000-000000000000";
 

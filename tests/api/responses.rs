@@ -2,9 +2,9 @@
 
 use serde_json::{Value, json};
 
-use crate::client::{Client, names};
 use crate::harness::Cluster;
-use crate::waiting::eventually;
+use crate::support::client::{Client, names};
+use crate::support::waiting::eventually;
 
 #[tokio::test]
 async fn key_is_created_replaced_deleted_and_created_again() {

@@ -10,11 +10,11 @@ use rand::seq::IndexedRandom as _;
 use rand::{Rng as _, SeedableRng as _};
 use serde_json::{Value, json};
 
-use crate::client::{Client, Response, encoded};
 use crate::clocks::line_ahead;
 use crate::harness::{Cluster, Setup};
-use crate::seed::next_seed;
-use crate::waiting::{WAIT_TIMEOUT, eventually};
+use crate::support::client::{Client, Response, encoded};
+use crate::support::seed::next_seed;
+use crate::support::waiting::{WAIT_TIMEOUT, eventually};
 use crate::watch::Stream;
 
 /// The operations that need no token.

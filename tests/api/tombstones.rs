@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use crate::harness::Cluster;
-use crate::waiting::eventually;
+use crate::support::waiting::eventually;
 
 fn counts(report: &Value) -> Vec<&Value> {
     report["members"].as_array().unwrap().iter().map(|member| &member["tombstones"]).collect()

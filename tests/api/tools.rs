@@ -9,9 +9,9 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
 use crate::harness::{Cluster, Setup};
+use crate::support::waiting::eventually;
 use crate::tokens::{limited, secured, token};
 use crate::updates::merge;
-use crate::waiting::eventually;
 
 const DIGITS: &str = "0123456789";
 
@@ -316,7 +316,7 @@ async fn only_tools_are_asked_for_a_password() {
 async fn route_names_a_home_replica_only_to_clients_that_ask() {
     let cluster = Cluster::of_three().await;
     let receipt = cluster.at(1).put("/kv/k", "v").await.json();
-    let homes = crate::client::names(&receipt["replicas"]);
+    let homes = crate::support::client::names(&receipt["replicas"]);
     let route_header = [("a3-route", "true")];
     assert_eq!(homes.len(), 2);
 

@@ -2,9 +2,9 @@
 
 use serde_json::Value;
 
-use crate::client::{Client, Response, names};
 use crate::harness::Cluster;
-use crate::waiting::eventually;
+use crate::support::client::{Client, Response, names};
+use crate::support::waiting::eventually;
 
 /// Waits until the trace of a response is complete.
 async fn trace_of(node: &Client, response: &Response) -> Value {

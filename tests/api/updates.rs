@@ -3,8 +3,8 @@
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 
-use crate::client::{Client, Response};
 use crate::harness::Cluster;
+use crate::support::client::{Client, Response};
 
 const MERGE: (&str, &str) = ("content-type", "application/merge-patch+json");
 

@@ -3,9 +3,9 @@
 use a3::system::SystemEntropy;
 use a3_ports::Entropy as _;
 
-use crate::client::encoded;
 use crate::harness::Cluster;
-use crate::seed::next_seed;
+use crate::support::client::encoded;
+use crate::support::seed::next_seed;
 
 const MIB: usize = 1024 * 1024;
 

@@ -2,9 +2,9 @@
 
 use serde_json::{Value, json};
 
-use crate::client::names;
 use crate::harness::{Cluster, METRICS};
-use crate::waiting::eventually;
+use crate::support::client::names;
+use crate::support::waiting::eventually;
 
 #[tokio::test]
 async fn every_node_returns_the_same_cluster_view() {

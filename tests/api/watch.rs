@@ -7,9 +7,9 @@ use hyper::body::Incoming;
 use serde_json::Value;
 use tokio::time::{Instant, timeout};
 
-use crate::client::{Client, Response, encoded};
 use crate::harness::{Cluster, Setup};
-use crate::waiting::WAIT_TIMEOUT;
+use crate::support::client::{Client, Response, encoded};
+use crate::support::waiting::WAIT_TIMEOUT;
 
 /// A client's side of a watch, which parses the stream into events.
 pub(crate) struct Stream {

@@ -9,7 +9,7 @@ use std::process::{Child, Command, Stdio};
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::{a3, code_and_output, run};
-use crate::waiting::free_ports;
+use crate::support::waiting::free_ports;
 
 /// An `a3 dev` process. Its nodes exit along with it, even if it is killed.
 pub(super) struct Dev(Child);

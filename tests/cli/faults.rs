@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use super::dev::Dev;
 use super::{a3, code_and_output};
-use crate::waiting::{WAIT_TIMEOUT, eventually_ok, free_ports};
+use crate::support::waiting::{WAIT_TIMEOUT, eventually_ok, free_ports};
 
 const THREE_NODES: [&str; 4] = ["--nodes", "3", "--rf", "3"];
 const ONE_NODE: [&str; 4] = ["--nodes", "1", "--rf", "1"];

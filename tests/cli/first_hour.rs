@@ -5,7 +5,7 @@ use std::net::TcpStream;
 use std::path::Path;
 
 use super::terminal::Terminal;
-use crate::waiting::free_ports;
+use crate::support::waiting::free_ports;
 
 /// The banner columns that hold a suggested command. Its explanation follows them.
 const BANNER_COLUMNS: std::ops::Range<usize> = 13..49;

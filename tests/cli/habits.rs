@@ -3,7 +3,7 @@
 use super::dev::Dev;
 use super::fake::FakeNode;
 use super::{a3, code_and_output, run};
-use crate::waiting::free_ports;
+use crate::support::waiting::free_ports;
 
 /// A running `a3 dev` with one node.
 struct Terminal {

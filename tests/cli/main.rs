@@ -11,9 +11,9 @@ mod habits;
 mod membership;
 mod retries;
 mod several_nodes;
+#[path = "../support/mod.rs"]
+mod support;
 mod terminal;
-#[path = "../waiting/mod.rs"]
-mod waiting;
 mod wrapped;
 
 use std::collections::BTreeMap;
@@ -23,7 +23,7 @@ use std::process::Output;
 use assert_cmd::Command;
 
 use crate::fake::{FakeNode, Request, response};
-use crate::waiting::{WAIT_TIMEOUT, free_ports};
+use crate::support::waiting::{WAIT_TIMEOUT, free_ports};
 
 /// Returns a command that runs the binary with an empty environment.
 fn a3(arguments: &[&str]) -> Command {

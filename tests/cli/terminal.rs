@@ -14,7 +14,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use rustix::termios::{LocalModes, Winsize, tcgetattr, tcsetwinsize};
 
-use crate::waiting::WAIT_TIMEOUT;
+use crate::support::waiting::WAIT_TIMEOUT;
 
 const COLUMNS: u16 = 80;
 const ROWS: u16 = 24;

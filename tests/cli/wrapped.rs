@@ -10,7 +10,7 @@ use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use tempfile::TempDir;
 
 use super::{a3, code_and_output, run};
-use crate::waiting::{WAIT_TIMEOUT, eventually_ok};
+use crate::support::waiting::{WAIT_TIMEOUT, eventually_ok};
 
 /// A script that runs until its stdin is closed, and then fails.
 const WAIT_THEN_FAIL: &str = "ready; read line; exit 7";

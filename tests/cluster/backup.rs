@@ -3,7 +3,7 @@
 use std::process::{Command, Output};
 
 use crate::nodes::Node;
-use crate::waiting::eventually;
+use crate::support::waiting::eventually;
 
 fn a3(node: &Node, arguments: &[&str]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_a3"));

@@ -6,7 +6,7 @@ use a3_types::{ClusterId, Slot, TokenSeed};
 use serde_json::Value;
 
 use crate::nodes::{Cluster, Node};
-use crate::waiting::eventually;
+use crate::support::waiting::eventually;
 
 async fn cluster_info(node: &Node) -> Value {
     node.request("GET", "/cluster", "").await.json()

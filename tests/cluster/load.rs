@@ -8,9 +8,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use futures_util::future::join_all;
 
-use crate::client::Response;
 use crate::nodes::Node;
-use crate::waiting::eventually;
+use crate::support::client::Response;
+use crate::support::waiting::eventually;
 
 const CLIENTS: usize = 4;
 const KEYS: usize = 48;

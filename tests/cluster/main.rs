@@ -3,16 +3,14 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 mod backup;
-#[path = "../client/mod.rs"]
-mod client;
 #[path = "../released/former_names.rs"]
 mod former_names;
 mod healing;
 mod load;
 mod nodes;
 mod security;
-#[path = "../waiting/mod.rs"]
-mod waiting;
+#[path = "../support/mod.rs"]
+mod support;
 
 use std::time::Duration;
 
@@ -21,7 +19,7 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 use tokio::time::sleep;
 
-use crate::waiting::eventually;
+use crate::support::waiting::eventually;
 use load::Load;
 use nodes::{Cluster, Node};
 

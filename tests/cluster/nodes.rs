@@ -12,9 +12,9 @@ use tempfile::TempDir;
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
-use crate::client::{Client, Response};
 use crate::eventually;
-use crate::waiting::{WAIT_TIMEOUT, free_ports};
+use crate::support::client::{Client, Response};
+use crate::support::waiting::{WAIT_TIMEOUT, free_ports};
 
 /// A node: its settings, and its process while it runs.
 pub(crate) struct Node {

@@ -18,7 +18,7 @@ use tokio_rustls::TlsConnector;
 
 use crate::load::Load;
 use crate::nodes::{Cluster, Node};
-use crate::waiting::eventually;
+use crate::support::waiting::eventually;
 
 fn a3(arguments: &[&str], environment: &[(&str, &str)]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_a3"));

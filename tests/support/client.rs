@@ -1,5 +1,4 @@
 //! An HTTP/1.1 client for one node, with assertions on its responses.
-#![allow(dead_code, reason = "no test binary uses every helper")]
 
 use std::error::Error;
 

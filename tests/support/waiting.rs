@@ -1,5 +1,4 @@
 //! Polling and port allocation, shared by the integration tests.
-#![allow(dead_code, reason = "no test binary uses every helper")]
 
 use std::net::TcpStream;
 use std::sync::atomic::{AtomicU16, Ordering};
