@@ -118,8 +118,12 @@ impl Edit {
     /// Returns the value that an increment or merge computed, so that the receipt can include it.
     /// Large values are omitted, because many receipts may be held in memory at the same time.
     pub fn value_to_report(&self, written: &Content) -> Option<Bytes> {
-        let is_computed =
-            matches!(self, Edit::Update { update: Update::Add(_) | Update::Merge { .. }, .. });
+        let is_computed = match self {
+            Edit::Update { update: Update::Add(_) | Update::Merge { .. }, .. } => true,
+            Edit::Update { update: Update::Replace { .. }, .. } => false,
+            Edit::Write(_) | Edit::Touch { .. } => false,
+        };
+
         let Content::Value { bytes, .. } = written else { return None };
         (is_computed && bytes.len() <= SMALL_VALUE_BYTES_MAX).then(|| bytes.clone())
     }

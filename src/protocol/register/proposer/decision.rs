@@ -140,14 +140,11 @@ fn idempotency_record(
     until_ms: u64,
 ) -> Option<IdempotencyRecord> {
     let request = proposal.idempotency?;
-    let is_addition = matches!(proposal.edit, Edit::Update { update: Update::Add(_), .. });
 
     let (answer, version) = match verdict {
-        Verdict::Applied { version, created, value: Some(sum), .. } if is_addition => {
-            (IdempotentResult::Added { created: *created, sum: read_counter(sum)? }, *version)
+        Verdict::Applied { version, created, value, .. } => {
+            (applied_result(&proposal.edit, *created, value.as_deref())?, *version)
         }
-        Verdict::Applied { version, created: true, .. } => (IdempotentResult::Created, *version),
-        Verdict::Applied { version, .. } => (IdempotentResult::Replaced, *version),
         Verdict::ConditionFailed { current } => {
             let live = current.as_ref().filter(|record| !record.is_tombstone());
             (IdempotentResult::ConditionFailed, live.map_or_else(Version::default, |r| r.version))
@@ -156,6 +153,21 @@ fn idempotency_record(
         _ => return None,
     };
     Some(IdempotencyRecord { request, answer, version, until_ms })
+}
+
+/// Returns what to store about an applied edit. A retry reports only what is stored here, and a
+/// merged document would be too large.
+fn applied_result(edit: &Edit, created: bool, value: Option<&[u8]>) -> Option<IdempotentResult> {
+    match edit {
+        Edit::Update { update: Update::Add(_), .. } => {
+            Some(IdempotentResult::Added { created, sum: read_counter(value?)? })
+        }
+        Edit::Update { update: Update::Replace { .. } | Update::Merge { .. }, .. }
+        | Edit::Write(_)
+        | Edit::Touch { .. } => {
+            Some(if created { IdempotentResult::Created } else { IdempotentResult::Replaced })
+        }
+    }
 }
 
 /// Rebuilds the original verdict for a retried request.
