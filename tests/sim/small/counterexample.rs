@@ -120,6 +120,7 @@ async fn execute_and_check(world: &World, plan: &Plan, evidence: &Evidence) -> V
         values::final_read_sees_last_write(&history)?;
     }
     undisturbed_requests_succeed(plan, &history)?;
+    values_do_not_expire_early(world, &history)?;
 
     if let Err(violation) = check_disks(world, plan, &history).await {
         evidence.broken_invariant.get_or_init(|| violation);
@@ -185,6 +186,30 @@ fn undisturbed_requests_succeed(plan: &Plan, history: &[Operation]) -> Verdict {
         if has_failed && round.faults.iter().all(is_tolerable) {
             let explanation = "a request failed although enough nodes were reachable";
             return Err(Violation::new("availability", explanation).shown_by([operation]));
+        }
+    }
+    Ok(())
+}
+
+/// Checks that no read finds a value expired before its TTL is up. A plan sets at most one clock
+/// wrong, and the other clocks must outvote it.
+fn values_do_not_expire_early(world: &World, history: &[Operation]) -> Verdict {
+    for write in history {
+        let Action::PutWithTtl(_, ttl) = write.request.action else { continue };
+        let Some(receipt) = write.receipt() else { continue };
+        let tombstone = Some(receipt.version.expiry());
+
+        // Nodes know each other's clocks only to within a round trip.
+        let lifetime_min = Duration::from_millis(ttl.ms()) * 2 / 3;
+        let earliest_expiry = world.history.time_of(write.started_at) + lifetime_min;
+
+        let finds_early_expiry = |read: &&Operation| {
+            matches!(read.response, Response::Found { version, .. } if version == tombstone)
+                && world.history.time_of(read.finished_at) < earliest_expiry
+        };
+        if let Some(read) = history.iter().find(finds_early_expiry) {
+            let explanation = format!("a value expired before its TTL of {} ms was up", ttl.ms());
+            return Err(Violation::new("expiry", explanation).shown_by([write, read]));
         }
     }
     Ok(())
