@@ -12,7 +12,7 @@ use a3_types::{
 };
 use futures_util::FutureExt;
 use parking_lot::Mutex;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::*;
 use crate::shared::directory::MemberDirectory;
@@ -35,6 +35,8 @@ struct Wire {
     deaf: Mutex<BTreeSet<NodeNum>>,
     /// Whether a node becomes deaf once it asks another one to accept a proposal.
     deafen_proposer: AtomicBool,
+    /// How long a node takes to reply after it has voted.
+    vote_delays: Mutex<BTreeMap<NodeNum, Duration>>,
     /// The reports that nodes return when they are asked directly.
     infos: Mutex<Vec<NodeInfo>>,
 }
@@ -45,7 +47,7 @@ impl Wiring for Wire {
         from: NodeNum,
         to: NodeNum,
         request: PeerRequest,
-        _: Instant,
+        deadline: Instant,
     ) -> CallResult {
         if self.is_down(from) || self.is_down(to) {
             return Err(PeerError::Unreachable);
@@ -69,7 +71,12 @@ impl Wiring for Wire {
                 Ok(PeerReply::Done)
             }
             PeerRequest::Vote { epoch, ballot, proposal } => {
-                consensus.handle_vote(epoch, ballot, proposal).await
+                let vote = consensus.handle_vote(epoch, ballot, proposal).await;
+                let delay = self.vote_delays.lock().get(&to).copied();
+                if let Some(delay) = delay {
+                    timeout_at(deadline, sleep(delay)).await.map_err(|_| PeerError::TimedOut)?;
+                }
+                vote
             }
             PeerRequest::CatchUp { epoch } => transfer.handle_catch_up(epoch).await,
             PeerRequest::FetchSlot { epoch, slot, leaves, after } => {
@@ -366,4 +373,33 @@ async fn aborted_change_is_not_restarted_by_its_first_proposer() {
     assert_eq!(result, Ok(None), "the change may have been decided and then aborted");
     sleep(Duration::from_secs(10)).await;
     assert_eq!([ONE, TWO, THREE].map(|node| cluster.epoch(node)), [Epoch(3); 3]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn change_completes_when_every_vote_takes_seconds() {
+    let cluster = cluster(3, 2);
+    let delays = [ONE, TWO, THREE].map(|node| (node, Duration::from_secs(4)));
+    cluster.wire.vote_delays.lock().extend(delays);
+
+    let driver = &cluster.at(ONE).change_driver;
+    driver.begin(TopologyRequest::ReplicationFactor(3)).await.unwrap();
+    sleep(Duration::from_secs(60)).await;
+
+    assert_eq!([ONE, TWO, THREE].map(|node| cluster.epoch(node)), [Epoch(3); 3]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn hung_voters_delay_a_decision_only_briefly() {
+    for (hung, is_decided, seconds) in [(&[THREE][..], true, 2), (&[TWO, THREE], false, 5)] {
+        let cluster = cluster(3, 2);
+        let delays = hung.iter().map(|node| (*node, Duration::from_secs(3600)));
+        cluster.wire.vote_delays.lock().extend(delays);
+
+        let started_at = Instant::now();
+        let step = |now: &Topology| change::begin(now, &TopologyRequest::ReplicationFactor(3));
+        let decided = cluster.at(ONE).consensus.decide(step).await.unwrap();
+
+        assert_eq!(decided.is_some(), is_decided, "{hung:?}");
+        assert_eq!(started_at.elapsed().as_secs(), seconds, "{hung:?}");
+    }
 }

@@ -42,6 +42,9 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A proposal that is still undecided after this many checks is considered abandoned.
 const UNDECIDED_CHECKS_MAX: u32 = 3;
+/// How many more checks a member waits once another ballot has begun, so that it does not preempt
+/// a ballot that is merely slow.
+const CHECKS_PER_BALLOT: u32 = 10;
 
 /// The longest allowed gap between two checks that a member is down. During a longer gap, the
 /// member could have come back unnoticed, so its downtime is reset to zero.
@@ -65,8 +68,10 @@ impl DownMember {
 #[derive(Clone, Copy)]
 struct UndecidedProposal {
     epoch: Epoch,
-    /// How many periodic checks have found the proposal still undecided since it was first seen.
-    undecided_checks: u32,
+    /// The highest ballot that this node had seen at the last check.
+    promised: Ballot,
+    /// How many periodic checks remain until this node may start a ballot of its own.
+    checks_left: u32,
 }
 
 /// Agrees with the other members on the next topology.
@@ -194,16 +199,18 @@ impl TopologyConsensus {
             return None;
         }
 
-        let undecided_checks = match previous {
-            Some(previous) if previous.epoch == vote.epoch => previous.undecided_checks + 1,
-            _ => 0,
+        let checks_left = match previous.filter(|previous| previous.epoch == vote.epoch) {
+            None => UNDECIDED_CHECKS_MAX,
+            Some(previous) if previous.promised != vote.promised => CHECKS_PER_BALLOT,
+            Some(previous) => previous.checks_left.saturating_sub(1),
         };
+
         // Proceed only half of the time, so that members do not keep preempting each other's
         // ballots.
-        if undecided_checks >= UNDECIDED_CHECKS_MAX && self.parts.entropy.below(2) == 0 {
+        if checks_left == 0 && self.parts.entropy.below(2) == 0 {
             self.finish_stale_proposal().await;
         }
-        Some(UndecidedProposal { epoch: vote.epoch, undecided_checks })
+        Some(UndecidedProposal { epoch: vote.epoch, promised: vote.promised, checks_left })
     }
 
     /// Fetches the topology from a member that reports a higher epoch, preferring live members.

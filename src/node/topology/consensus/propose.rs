@@ -8,15 +8,19 @@ use a3_ports::{Announcement, PeerError, PeerReply, PeerRequest, StoreError};
 use a3_protocol::topology::change::{self, TopologyRequest};
 use a3_protocol::topology::consensus::{VoteRound, with_data_loss, with_replacement};
 use a3_types::{Ballot, Epoch, Hlc, InstanceId, Member, NodeNum, Slot, Topology};
-use futures_util::future::join_all;
-use tokio::time::sleep;
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use tokio::time::{Instant, sleep, sleep_until};
 
-use super::{DEAD_MEMBER_TIMEOUT, TopologyConsensus};
+use super::{DEAD_MEMBER_TIMEOUT, REQUEST_TIMEOUT, TopologyConsensus};
+use crate::shared::directory::Liveness;
 
 /// How many ballots the proposer tries for one step before it gives up.
 const BALLOTS_MAX: usize = 5;
 /// The longest pause between two ballots, in milliseconds. It lets a competing proposer finish.
 const RETRY_DELAY_MS_MAX: u64 = 300;
+/// How long a ballot waits for a vote that it needs. A new ballot would not make a busy member
+/// reply any sooner, so one slow ballot may use the time of all attempts.
+const SLOW_VOTE_TIMEOUT: Duration = REQUEST_TIMEOUT.saturating_mul(BALLOTS_MAX as u32);
 
 impl TopologyConsensus {
     /// Handles a new instance's request to join, or to replace the member with the same number.
@@ -230,9 +234,11 @@ impl TopologyConsensus {
             last_proposal = Some(Arc::new(own_proposal.clone()));
 
             let ballot = Ballot { hlc, writer: member.writer };
+            let started_at = Instant::now();
             match self.run_ballot(topology, ballot, Some(own_proposal), &mut epoch_in_doubt).await {
                 Ok(Some(decided)) => self.adopt_decided(decided, &recipients).await,
                 Ok(None) => {}
+                Err(None) if started_at.elapsed() >= SLOW_VOTE_TIMEOUT => break,
                 Err(competing) => {
                     preempted_by = competing.unwrap_or(preempted_by);
                     let delay_ms = self.parts.entropy.below(RETRY_DELAY_MS_MAX);
@@ -310,7 +316,8 @@ impl TopologyConsensus {
         if accepts.is_met() { Ok(Some(proposal)) } else { Err(competing_timestamp(&accepts)) }
     }
 
-    /// Asks all voters for their votes, including this node if it is a voter.
+    /// Asks all voters for their votes, including this node if it is a voter. It waits beyond
+    /// [`REQUEST_TIMEOUT`] only while the result is open.
     async fn collect_votes(
         &self,
         topology: &Topology,
@@ -323,20 +330,34 @@ impl TopologyConsensus {
                 self.handle_vote(epoch, ballot, proposal.cloned()).await
             } else {
                 let request = PeerRequest::Vote { epoch, ballot, proposal: proposal.cloned() };
-                self.call(member.node, request).await
+                let is_down = self.parts.directory.liveness(member.node) == Liveness::Down;
+                let timeout = if is_down { REQUEST_TIMEOUT } else { SLOW_VOTE_TIMEOUT };
+                self.parts.call_member(member.node, request, timeout).await
             };
             (member.node, reply)
         });
+        let mut votes: FuturesUnordered<_> = votes.collect();
+        let usual_deadline = Instant::now() + REQUEST_TIMEOUT;
 
         let mut round = VoteRound::new(topology, ballot);
         let mut refusing_voters = Vec::new();
-        for (node, reply) in join_all(votes).await {
+        loop {
+            let is_rejected = round.preempted_by().is_some() || !refusing_voters.is_empty();
+            let next_vote = tokio::select! {
+                biased;
+                vote = votes.next() => vote,
+                () = sleep_until(usual_deadline), if round.is_met() || is_rejected => None,
+            };
+
+            let Some((node, reply)) = next_vote else { break };
             match reply {
                 Ok(PeerReply::Voted(vote)) if vote.epoch == epoch => round.on_vote(node, *vote),
                 Err(PeerError::Refused(_)) => refusing_voters.push(node),
                 _ => {}
             }
         }
+        // Our own vote may be unfinished, and it holds the lock that other proposers need.
+        drop(votes);
 
         // A voter may have refused because it lacks the current topology, so send it a copy.
         self.publish(refusing_voters.into_iter()).await;
