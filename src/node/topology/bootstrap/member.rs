@@ -39,8 +39,10 @@ impl Bootstrap {
         }
 
         let started_at = Instant::now();
+        let mut result = SearchResult::NoReply;
         loop {
-            match self.search_once(topology).await {
+            result = self.search_once(topology, &result).await;
+            match result {
                 SearchResult::OtherCluster(..)
                     if started_at.elapsed() < FOREIGN_CLUSTER_TIMEOUT => {}
                 SearchResult::OtherCluster(theirs, there) => {
@@ -54,7 +56,7 @@ impl Bootstrap {
     }
 
     /// Asks the seeds and the known addresses, and returns as soon as a member replies.
-    async fn search_once(&self, topology: &Topology) -> SearchResult {
+    async fn search_once(&self, topology: &Topology, previous: &SearchResult) -> SearchResult {
         let mine = topology.cluster_id;
         let mut requests = self.request_topologies();
         let mut result = SearchResult::NoReply;
@@ -80,6 +82,14 @@ impl Bootstrap {
                     if self.parts.seed_addresses().contains(&address) =>
                 {
                     result = SearchResult::OtherCluster(theirs, address);
+                }
+                // A foreign seed that is too busy to reply once has not gone away.
+                Err(PeerError::TimedOut) => {
+                    if let SearchResult::OtherCluster(theirs, there) = previous
+                        && *there == address
+                    {
+                        result = SearchResult::OtherCluster(*theirs, address);
+                    }
                 }
                 Err(_) => {}
             }

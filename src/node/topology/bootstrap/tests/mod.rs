@@ -514,6 +514,13 @@ async fn member_starts_when_one_seed_is_of_another_cluster() {
     third.crash();
     let error = world.start(&disks[0]).startup_error().await;
     assert!(matches!(&error, BootstrapError::Stop(BootstrapConflict::Foreign { .. })), "{error}");
+
+    // It also refuses if the foreign node is too busy to repeat its answer.
+    let waiting = world.start(&disks[0]);
+    sleep(FOREIGN_CLUSTER_TIMEOUT / 2).await;
+    world.network.cut_requests(|_, _, _| true);
+    let error = waiting.startup_error().await;
+    assert!(matches!(&error, BootstrapError::Stop(BootstrapConflict::Foreign { .. })), "{error}");
 }
 
 #[tokio::test(start_paused = true)]
