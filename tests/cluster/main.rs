@@ -1,8 +1,9 @@
 //! Clusters of real processes, whose nodes are killed, restarted and misconfigured.
-//! `tests/system/run faults` covers the same ground more thoroughly.
+//! `tests/system/run faults` adds the faults that need root or more time.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 mod backup;
+mod conditions;
 #[path = "../released/former_names.rs"]
 mod former_names;
 mod healing;
@@ -15,13 +16,27 @@ mod support;
 use std::time::Duration;
 
 use rustix::process::Signal;
+use serde_json::Value;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 use tokio::time::sleep;
 
+use crate::support::client::{Response, names};
 use crate::support::waiting::eventually;
 use load::Load;
 use nodes::{Cluster, Node};
+
+/// Asserts that a request failed because `victim` is one of its two replicas. Returns the problem.
+#[track_caller]
+fn assert_needs_both_replicas(response: &Response, victim: &Node) -> Value {
+    let problem = response.problem(503, "unavailable");
+    assert_eq!(problem["required"], 2, "{problem}");
+    assert!(names(&problem["acked"]).len() < 2, "{problem}");
+
+    let failed = problem["failed"].as_array().unwrap();
+    assert!(failed.iter().any(|failure| failure["node"] == victim.name), "{problem}");
+    problem
+}
 
 #[tokio::test]
 async fn killed_node_receives_missed_writes_after_its_restart() {
@@ -52,10 +67,10 @@ async fn killed_node_receives_missed_writes_after_its_restart() {
         }
     }
 
-    let refused = first.request("PUT", &victim_keys[0].path("?consistency=all"), "x").await;
-    let refused = refused.problem(503, "unavailable");
-    assert_eq!(refused["outcome"], "not_applied");
-    assert!(refused["failed"].as_array().unwrap().iter().any(|f| f["node"] == "n3"), "{refused:?}");
+    let path = victim_keys[0].path("?consistency=all");
+    let refused = assert_needs_both_replicas(&first.request("PUT", &path, "x").await, victim);
+    assert_eq!(refused["outcome"], "not_applied", "{refused}");
+    assert_needs_both_replicas(&first.request("GET", &path, "").await, victim);
 
     victim.start();
     victim.ready().await;
@@ -75,8 +90,17 @@ async fn killed_node_receives_missed_writes_after_its_restart() {
 }
 
 #[tokio::test]
-async fn acknowledged_writes_survive_a_kill_of_all_nodes() {
-    let mut cluster = Cluster::start().await;
+async fn acknowledged_writes_survive_a_kill_of_all_nodes_with_two_copies() {
+    kill_all_nodes_under_load(Cluster::start().await).await;
+}
+
+#[tokio::test]
+async fn acknowledged_writes_survive_a_kill_of_all_nodes_with_three_copies() {
+    let cluster = Cluster::start_with(&[("REPLICATION_FACTOR", "3".into())]).await;
+    kill_all_nodes_under_load(cluster).await;
+}
+
+async fn kill_all_nodes_under_load(mut cluster: Cluster) {
     let mut load = Load::new();
     for _ in 0..2 {
         let before = load.acked();
@@ -186,6 +210,13 @@ async fn misconfigured_nodes_exit_with_78() {
         "{}",
         foreign.log_text()
     );
+
+    // None of the rejected nodes has disturbed the members.
+    cluster.healthy().await;
+    for node in &cluster.nodes {
+        let path = format!("/kv/{}?consistency=all", node.name);
+        node.request("PUT", &path, "v").await.receipt(201, "stored");
+    }
 
     for node in &mut cluster.nodes {
         assert_eq!(node.stop().await, 0, "{}", node.log_text());

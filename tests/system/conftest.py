@@ -41,7 +41,7 @@ def release(request: pytest.FixtureRequest, tmp_path: pathlib.Path) -> Release:
 def name_of(item: pytest.Item) -> tuple[str, str]:
     """Returns the check and case names: `test_upgrade.py::test_too_late[0.2.0]` is `upgrade too-late:0.2.0`.
 
-    If a function is named after its file, the case is just its parameter: `faults kill`.
+    If a function is named after its file, the case is just its parameter: `faults pause`.
     """
     function, _, parameter = item.name.removesuffix("]").partition("[")
     check, case = (name.removeprefix("test_").replace("_", "-") for name in (item.path.stem, function))

@@ -6,11 +6,7 @@ from collections.abc import Callable
 import pytest
 from faults import CASES
 
-GATE = ("kill", "crash")
 
-
-@pytest.mark.parametrize(
-    "case", [pytest.param(case, id=name, marks=pytest.mark.gate if name in GATE else ()) for name, case in CASES.items()]
-)
+@pytest.mark.parametrize("case", CASES.values(), ids=CASES.keys())
 def test_faults(case: Callable[[argparse.Namespace], None], options: argparse.Namespace) -> None:
     case(options)

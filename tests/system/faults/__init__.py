@@ -6,8 +6,6 @@ from . import (
 )
 
 CASES = {
-    "kill": crashes.kill,
-    "crash": crashes.crash,
     "pause": crashes.pause,
     "clock": clocks.minute,
     "hour": clocks.hour,
@@ -16,14 +14,11 @@ CASES = {
     "first": ahead.first,
     "ahead": ahead.ahead,
     "ports": identity.ports,
-    "refusals": identity.refusals,
     "seeds": identity.seeds,
-    "counter": counting.counter,
     "counter-faults": counting.counter_faults,
     "rejoin": counting.rejoin,
     "absent": winners.absent,
     "etags": winners.etags,
-    "rf2": winners.rf2,
     "idempotent": repeats.idempotent,
     "stamps": stamps.stamps,
     "eio": disks.eio,

@@ -1,4 +1,4 @@
-"""Counters that many clients count up at once, in peace and while nodes fail."""
+"""Counters that many clients count up at once while nodes fail."""
 
 import random
 import signal
@@ -8,21 +8,6 @@ from cluster import Cluster, Failed, check, say
 
 from .counters import Counter
 from .network import Network
-
-GOAL = 100  # The required rate of successful writes per second, with 20 clients on one key.
-
-
-def counter(options):
-    """20 clients at three nodes count one key up (If-Match): the sum is exact, every loser gets 412 or 409."""
-    with Cluster(rf=3) as cluster:
-        count = Counter(cluster.nodes)
-        with count:
-            time.sleep(5 if options.ci else 15)
-        others = [attempt for attempt in count.attempts if attempt.answer.status not in (200, 201, 409, 412)]
-        check(not others, f"{count.statuses()} {others[:2]}")
-        count.prove()
-        rate = count.successes / count.seconds
-        say(f"      goal: {GOAL}/s, {'met' if rate >= GOAL else 'MISSED'}")
 
 
 class Fault:
@@ -44,7 +29,7 @@ def faults(victim, others, network):
 
 
 def counter_faults(options):
-    """The same while nodes are killed, paused and cut off, also two at once: nothing lost, nothing counted twice."""
+    """20 clients increment one key while nodes are killed, paused and cut off, also two at once: nothing lost, nothing counted twice."""
     rng = random.Random(options.seed)
     with Network() as network:
         cluster = Cluster(rf=3)

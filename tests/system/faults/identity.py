@@ -1,9 +1,9 @@
-"""Who is who: a member is its data directory, whatever its ports; and what must be refused."""
+"""Who is who: a member is its data directory, whatever its ports."""
 
 import shutil
 import time
 
-from cluster import Cluster, Failed, Node, check, free_ports, say, wait_until
+from cluster import Cluster, Failed, check, free_ports, say, wait_until
 from load import Load
 
 
@@ -69,44 +69,6 @@ def holdings(cluster, copies):
         return found if sum(found.values()) == copies else None
 
     return wait_until(f"the nodes hold {copies} copies", counts, 15)
-
-
-def refusals(_options):
-    """A directory in use, a number that lives, a foreign cluster's node: each refused with a message."""
-    with Cluster(rf=2) as cluster:
-        seeds = ",".join(f"127.0.0.1:{node.grpc}" for node in cluster.nodes)
-
-        def refused(title, node, *words):
-            code = node.exit_code(20)
-            text = node.tail(40)
-            said = [line for line in text.splitlines() if any(word in line for word in words)]
-            check(code not in (0, -9) and said, f"{title}: exit code {code}, {said[-1].strip(' |') if said else text}")
-
-        twin = stranger(cluster, 2, seeds)
-        twin.data = cluster.nodes[1].data
-        refused("a second process on n2's directory", twin.start(), cluster.nodes[1].data)
-
-        double = stranger(cluster, 2, seeds)
-        refused("another node that calls itself n2", double.start(), "n2")
-
-        foreign = stranger(cluster, 4, None)
-        foreign.start().wait_ready()
-        foreign.stop()
-        foreign.settings["SEEDS"] = seeds
-        refused("a node of another cluster", foreign.start(), "cluster")
-
-        cluster.settle()
-        Load(cluster.nodes, keys=50).verify(cluster.nodes)
-
-
-def stranger(cluster, num, seeds):
-    """A node with a directory and ports of its own that the cluster does not know."""
-    http, grpc = free_ports(2)
-    settings = {"REPLICATION_FACTOR": "2", "CLUSTER_SIZE": "3", "SEEDS": seeds} if seeds else {}
-    node = Node(num, http, grpc, cluster.folder, settings)
-    node.data += f"-stranger-{http}"
-    node.log += f"-stranger-{http}"
-    return node
 
 
 def seeds(_options):

@@ -1,4 +1,4 @@
-"""Conditions at large: one of many creates a key, ETags stay dead, and two copies that are not both there say so."""
+"""Conditions at large: one of many creates a key, and ETags stay dead."""
 
 import random
 import threading
@@ -187,59 +187,3 @@ def etags(options):
             if set(answers) - {412}:
                 raise Failed(f"{key.key}: with each of its old ETags {dict(answers)}")
         check(old > 0, f"each of {old} old ETags by itself, at the end: 412")
-
-
-# --- rf2 -------------------------------------------------------------------------------------------------------------
-
-
-def rf2(_options):
-    """RF 2, a home replica down: what needs both is 503 and not applied; other keys go on, these when it is back."""
-    with Cluster(rf=2) as cluster:
-        victim = cluster.nodes[0]
-        others = cluster.others(victim)
-        keys = [f"rf2-{i}" for i in range(60)]
-        homes = {key: victim.put(key, b"before").json()["replicas"] for key in keys}
-        hit = [key for key in keys if victim.name in homes[key]]
-        spared = [key for key in keys if key not in hit]
-        check(hit and spared, f"of 60 keys {len(hit)} are at home at {victim.name}")
-        versions = {key: read(victim, key).version for key in keys}
-        writes = {
-            "If-Match": lambda node, key: node.put(key, b"after", match(versions[key])),
-            "If-None-Match": lambda node, key: node.put(key, b"after", NOTHING_THERE),
-            "DELETE with If-Match": lambda node, key: node.delete(key, match(versions[key])),
-            "Idempotency-Key": lambda node, key: node.put(key, b"after", {"Idempotency-Key": f"{key}-once"}),
-            "PUT ?consistency=linearizable": lambda node, key: node.put(key, b"after", consistency="linearizable"),
-            "DELETE ?consistency=linearizable": lambda node, key: node.delete(key, consistency="linearizable"),
-        }
-
-        victim.kill()
-        for title, write in writes.items():
-            for turn, key in enumerate(hit):
-                refused(title, write(others[turn % 2], key), victim)
-            say(f"  ok  {victim.name} down, {title}: 503 not_applied for all {len(hit)}, {victim.name} named")
-        unread = [others[turn % 2].get(key, consistency="linearizable") for turn, key in enumerate(hit)]
-        check({a.status for a in unread} == {503}, "GET ?consistency=linearizable: 503")
-        for turn, key in enumerate(spared):
-            answer = others[turn % 2].put(key, b"meanwhile", match(versions[key]))
-            if answer.status != 200:
-                raise Failed(f"{key}, at home at {homes[key]}, with {victim.name} down: {answer}")
-        say(f"  ok  the other {len(spared)} go on")
-
-        victim.start().wait_ready()
-        cluster.settle()
-        for turn, key in enumerate(hit):
-            node = cluster.nodes[turn % 3]
-            found, stored = read(node, key), node.put(key, b"again", match(versions[key]))
-            if (found.body, stored.status) != (b"before", 200):
-                raise Failed(f"{key}, {victim.name} back: {found}, then If-Match with the ETag of old: {stored}")
-        say(f"  ok  {victim.name} back: all {len(hit)} are as they were, their ETags still match")
-
-
-def refused(title, answer, victim):
-    if answer.status != 503:
-        raise Failed(f"{title} with {victim.name} down: {answer}")
-    problem = answer.json()
-    named = victim.name in [each["node"] for each in problem["failed"]]
-    honest = problem["outcome"] == "not_applied" and problem["required"] == 2 and len(problem["acked"]) < 2
-    if not (named and honest):
-        raise Failed(f"{title} with {victim.name} down: {answer}")
