@@ -10,6 +10,7 @@ use std::process::{Child, Command, Stdio};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
+use crate::support::machine::{REQUEST_TIMEOUT, reserve_capacity};
 use crate::support::waiting::{PORTS, are_free, free_ports};
 
 /// A run of `a3 learn`, with a cluster and a temporary directory of its own.
@@ -22,6 +23,8 @@ struct Learner {
 impl Learner {
     /// Starts `a3 learn` in a directory whose `lesson.md` contains `lesson`.
     fn start(arguments: &[&str], lesson: &str) -> Self {
+        reserve_capacity();
+
         let home = tempfile::tempdir().unwrap();
         let port = free_ports();
         std::fs::write(home.path().join("lesson.md"), lesson).unwrap();
@@ -29,8 +32,7 @@ impl Learner {
         let mut command = Command::new(env!("CARGO_BIN_EXE_a3"));
         command.env_clear().env("TMPDIR", home.path()).current_dir(home.path());
         command.envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
-        // A test machine may be much busier than a learner's.
-        command.env("REQUEST_TIMEOUT", "10s");
+        command.env("REQUEST_TIMEOUT", REQUEST_TIMEOUT);
         command.arg("learn").args(arguments).arg(format!("--base-port={port}"));
         command.arg(format!("--mesh-base-port={}", port + PORTS / 2));
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -43,8 +45,15 @@ impl Learner {
     }
 
     fn read_until(&mut self, wanted: &str) {
-        let mut lines = BufReader::new(self.child.stdout.as_mut().unwrap()).lines();
-        assert!(lines.any(|line| line.unwrap() == wanted), "no line {wanted:?}");
+        let mut skipped = Vec::new();
+        for line in BufReader::new(self.child.stdout.as_mut().unwrap()).lines() {
+            let line = line.unwrap();
+            if line == wanted {
+                return;
+            }
+            skipped.push(line);
+        }
+        panic!("no line {wanted:?} in:\n{}", skipped.join("\n"));
     }
 
     fn signal(&self, signal: Signal) {

@@ -323,6 +323,8 @@ mod tests {
 
     #[tokio::test]
     async fn unfinished_handshakes_of_one_address_cannot_take_all_connections() {
+        crate::system::raise_open_file_limit();
+
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(file.path(), ClusterCa::create().unwrap()).unwrap();
         let ca = ClusterCa::load(file.path()).unwrap();

@@ -107,7 +107,14 @@ async fn record_view_lists_the_copies_of_all_replicas() {
     let cluster = Cluster::of_three().await;
     let receipt = cluster.at(1).put("/kv/k?consistency=all", "<b>").await.receipt(201, "stored");
 
-    let seen = cluster.at(2).get("/kv/k?view=record").await.json();
+    // A read that finds a home replica slow asks the fallback, and lists that node's reply.
+    let replicas = receipt["replicas"].as_array().unwrap();
+    let seen = eventually("a read needs no fallback", async || {
+        let seen = cluster.at(2).get("/kv/k?view=record").await.json();
+        let copies = seen["copies"].as_array().unwrap();
+        copies.iter().all(|copy| replicas.contains(&copy["node"])).then_some(seen)
+    })
+    .await;
     assert_eq!(
         (&seen["value"], &seen["version"], &seen["bytes"]),
         (&"<b>".into(), &receipt["version"], &3.into())
@@ -170,8 +177,12 @@ async fn event_stream_sends_cluster_snapshots_and_events() {
     let address = address.as_str();
 
     let mut stream = Stream::open(address, "").await;
+    // On a busy machine, a member may be reported as slow for a while.
     let received = stream
-        .until("three snapshots", |received| events_named(received, "cluster").len() >= 3)
+        .until("three snapshots, of which the last is healthy", |received| {
+            let snapshots = events_named(received, "cluster");
+            matches!(&snapshots[..], [_, _, .., last] if last["health"]["status"] == "healthy")
+        })
         .await;
     assert!(received.starts_with("HTTP/1.1 200 "), "{received}");
     assert!(received.contains("content-type: text/event-stream\r\n"), "{received}");

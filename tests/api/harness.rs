@@ -18,6 +18,7 @@ use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
 use crate::support::client::{Client, Response};
+use crate::support::machine::reserve_capacity;
 use crate::support::seed::next_seed;
 use crate::support::waiting::{PORTS, eventually, free_ports};
 
@@ -82,6 +83,8 @@ impl Cluster {
 
     /// Bootstraps a cluster, and waits until every node is ready.
     pub(crate) async fn start(size: u16, setup: Setup) -> Self {
+        reserve_capacity();
+
         let mut configs = Vec::new();
         let mut listeners = Vec::new();
         // Avoid ephemeral ports, which the OS could hand to another test while a node is stopped.

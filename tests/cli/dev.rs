@@ -9,6 +9,7 @@ use std::process::{Child, Command, Stdio};
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::{a3, code_and_output, run};
+use crate::support::machine::{REQUEST_TIMEOUT, reserve_capacity};
 use crate::support::waiting::free_ports;
 
 /// An `a3 dev` process. Its nodes exit along with it, even if it is killed.
@@ -31,17 +32,22 @@ impl Dev {
     }
 
     fn start_with_any_mesh(dir: &Path, port: u16, options: &[&str]) -> Self {
+        reserve_capacity();
+
         let mut command = Command::new(env!("CARGO_BIN_EXE_a3"));
         // The CA of another cluster must have no effect.
         command.env_clear().env("CLUSTER_CA", "/nowhere.pem");
-        // A busy machine must not cause timeouts.
-        command.env("REQUEST_TIMEOUT", "10s");
+        command.env("REQUEST_TIMEOUT", REQUEST_TIMEOUT);
         command.args(["dev", "--dir"]).arg(dir).args(options);
         command.arg(format!("--base-port={port}"));
 
-        let mut dev = Self(command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap());
+        let log = tempfile::NamedTempFile::new().unwrap();
+        command.stdout(Stdio::piped()).stderr(log.reopen().unwrap());
+        let mut dev = Self(command.spawn().unwrap());
+
         let mut lines = BufReader::new(dev.0.stdout.as_mut().unwrap()).lines();
-        assert!(lines.any(|line| line.unwrap().starts_with("Ctrl-C stops")), "`a3 dev` is ready");
+        let is_ready = lines.any(|line| line.unwrap().starts_with("Ctrl-C stops"));
+        assert!(is_ready, "{}", std::fs::read_to_string(&log).unwrap());
         dev
     }
 
@@ -250,6 +256,7 @@ fn directory_alone_determines_the_nodes_of_an_existing_cluster() {
 
 #[test]
 fn ignored_replication_factor_is_reported_with_an_alternative() {
+    reserve_capacity();
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path().to_str().unwrap();
     let stderr_with_rf = |rf| {

@@ -14,6 +14,7 @@ use tokio::time::Instant;
 
 use super::dev::Dev;
 use super::{a3, code_and_output};
+use crate::support::transcript;
 use crate::support::waiting::{WAIT_TIMEOUT, eventually_ok, free_ports};
 
 const THREE_NODES: [&str; 4] = ["--nodes", "3", "--rf", "3"];
@@ -154,6 +155,8 @@ fn open(port: u16, line: &str, headers: &str, body: &str) -> std::io::Result<Tcp
 fn post(port: u16, headers: &str, body: &str) -> (u16, Value) {
     let mut response = String::new();
     open(port, "POST /dev", headers, body).unwrap().read_to_string(&mut response).unwrap();
+    transcript::record(&format!("POST /dev {body}"), response.as_bytes());
+
     let (head, body) = response.split_once("\r\n\r\n").unwrap();
     (head[9..12].parse().unwrap(), serde_json::from_str(body).unwrap())
 }

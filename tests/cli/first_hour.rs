@@ -13,6 +13,8 @@ const BANNER_COLUMNS: std::ops::Range<usize> = 13..49;
 /// Starts `a3 dev`, and returns it with its banner.
 fn dev(home: &Path, options: &str) -> (Terminal, String) {
     let mut dev = Terminal::start(home, &format!("a3 dev --base-port {} {options}", free_ports()));
+    // A slow start prints progress notes first.
+    dev.until("a3.store: ");
     let banner = dev.until("Ctrl-C stops");
     (dev, banner)
 }
@@ -95,6 +97,7 @@ fn interrupted_lesson_removes_its_node_and_begins_again() {
     learner.press_ctrl_c();
     let (code, text) = learner.finish();
     assert_eq!(code, 0, "{text}");
+    assert!(text.contains("The cluster is healthy again"), "{text}");
     assert!(text.ends_with("To continue, run: a3 learn 10\n"), "{text}");
 
     let mut learner = Terminal::start(home.path(), "a3 learn 10");

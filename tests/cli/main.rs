@@ -23,6 +23,7 @@ use std::process::Output;
 use assert_cmd::Command;
 
 use crate::fake::{FakeNode, Request, response};
+use crate::support::transcript;
 use crate::support::waiting::{WAIT_TIMEOUT, free_ports};
 
 /// Returns a command that runs the binary with an empty environment.
@@ -41,6 +42,8 @@ fn unused_address() -> String {
 }
 
 fn code_and_output(output: Output) -> (i32, String, String) {
+    transcript::record(&output.status.to_string(), &[&output.stderr[..], &output.stdout].concat());
+
     let text = |bytes| String::from_utf8(bytes).unwrap();
     (output.status.code().unwrap(), text(output.stdout), text(output.stderr))
 }

@@ -14,6 +14,8 @@ use rustix::process::{Pid, Signal, kill_process};
 use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use rustix::termios::{LocalModes, Winsize, tcgetattr, tcsetwinsize};
 
+use crate::support::machine::{REQUEST_TIMEOUT, reserve_capacity};
+use crate::support::transcript;
 use crate::support::waiting::WAIT_TIMEOUT;
 
 const COLUMNS: u16 = 80;
@@ -32,6 +34,8 @@ impl Terminal {
     /// Runs a shell command, with `home` as both its working and its temporary directory.
     #[expect(clippy::disallowed_methods, reason = "a read of the terminal has no timeout")]
     pub(super) fn start(home: &Path, line: &str) -> Self {
+        reserve_capacity();
+
         let master = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY).unwrap();
         fcntl_setfd(&master, FdFlags::CLOEXEC).unwrap();
         grantpt(&master).and_then(|()| unlockpt(&master)).unwrap();
@@ -48,7 +52,7 @@ impl Terminal {
         let mut command = Command::new("/bin/sh");
         command.args(["-c", &format!("exec {line}")]).current_dir(home).env_clear();
         command.env("PATH", format!("{binary_dir}:/usr/bin:/bin")).env("TMPDIR", home);
-        command.env("NO_COLOR", "1").env("REQUEST_TIMEOUT", "10s");
+        command.env("NO_COLOR", "1").env("REQUEST_TIMEOUT", REQUEST_TIMEOUT);
         command.stdin(input).stdout(open().unwrap()).stderr(open().unwrap());
         let child = command.spawn().unwrap();
 
@@ -144,6 +148,12 @@ impl Terminal {
 
 impl Drop for Terminal {
     fn drop(&mut self) {
+        if std::thread::panicking() {
+            eprintln!("--- terminal\n{}", self.text());
+        } else {
+            transcript::record("terminal", &self.printed);
+        }
+
         let _ = self.child.kill();
         let _ = self.child.wait();
     }

@@ -6,10 +6,13 @@ use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Child, ChildStdout, Command, Stdio};
 
+use regex::Regex;
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use tempfile::TempDir;
 
 use super::{a3, code_and_output, run};
+use crate::support::machine::{REQUEST_TIMEOUT, reserve_capacity};
+use crate::support::transcript;
 use crate::support::waiting::{WAIT_TIMEOUT, eventually_ok};
 
 /// A script that runs until its stdin is closed, and then fails.
@@ -26,10 +29,12 @@ struct Wrapped {
 
 impl Wrapped {
     fn start(options: &[&str], variables: &[(&str, &str)], script: &str) -> Self {
+        reserve_capacity();
+
         let home = tempfile::tempdir().unwrap();
         let program = Path::new(env!("CARGO_BIN_EXE_a3"));
         let mut command = Command::new(program);
-        command.env_clear().env("TMPDIR", home.path()).env("REQUEST_TIMEOUT", "10s");
+        command.env_clear().env("TMPDIR", home.path()).env("REQUEST_TIMEOUT", REQUEST_TIMEOUT);
         command.env("PATH", format!("{}:/usr/bin:/bin", program.parent().unwrap().display()));
         command.envs(variables.iter().copied()).arg("dev").args(options).args(["--", "sh", "-c"]);
         command.arg(format!("ready() {{ echo $A3_HOST $A3_DEV_DIR; }}; {script}"));
@@ -48,7 +53,7 @@ impl Wrapped {
         let mut command = a3(&line.split(' ').collect::<Vec<_>>());
         let (code, stdout, stderr) =
             code_and_output(command.env("A3_DEV_DIR", &self.dir).output().unwrap());
-        assert_eq!((code, &*stderr), (0, ""), "{line}");
+        assert_eq!((code, &*without_progress_notes(&stderr)), (0, ""), "{line}");
         stdout
     }
 
@@ -68,6 +73,8 @@ impl Wrapped {
             .write_all(format!("{line} HTTP/1.1\r\n{head}\r\n{headers}\r\n{body}").as_bytes())
             .unwrap();
         stream.read_to_string(&mut response).unwrap();
+
+        transcript::record(line, response.as_bytes());
         response
     }
 
@@ -76,8 +83,14 @@ impl Wrapped {
         let (code, mut stdout, stderr) = code_and_output(self.process.wait_with_output().unwrap());
         self.stdout.read_to_string(&mut stdout).unwrap();
         assert_eq!(self.home.path().read_dir().unwrap().count(), 0, "{stderr}");
-        (code, stdout, stderr)
+        (code, stdout, without_progress_notes(&stderr))
     }
+}
+
+/// Removes the notes in which `a3 dev` explains a slow start, along with their indented details.
+fn without_progress_notes(stderr: &str) -> String {
+    let note = Regex::new(r"(?m)^still waiting for n\d+: .*\n(  .*\n)*").unwrap();
+    note.replace_all(stderr, "").into_owned()
 }
 
 #[test]
@@ -237,10 +250,12 @@ fn faults_of_a_node_are_healed_one_by_one() {
 fn chaos_heals_each_fault_before_the_next() {
     let mut dev = Wrapped::start(&["--chaos", "7"], &[], WAIT_THEN_FAIL);
     let stderr = BufReader::new(dev.process.stderr.as_mut().unwrap());
-    let lines: Vec<String> = stderr.lines().take(3).map(Result::unwrap).collect();
+    // A slow start prints progress notes first.
+    let lines = stderr.lines().map(Result::unwrap).skip_while(|line| !line.contains("--chaos"));
+    let lines: Vec<String> = lines.take(3).collect();
     let report = dev.finish().2;
 
-    assert!(lines[0].ends_with("--chaos 7"), "{report}");
+    assert!(lines[0].ends_with("--chaos 7"), "{lines:?}");
     assert!(report.ends_with("--chaos 7\n"), "{report}");
     let faults = report.split_once("fault history").unwrap().1.lines().skip(1);
     let faults: Vec<&str> = faults.map(|line| line.trim().split_once(' ').unwrap().1).collect();

@@ -14,6 +14,7 @@ use tokio::time::timeout;
 
 use crate::eventually;
 use crate::support::client::{Client, Response};
+use crate::support::machine::{REQUEST_TIMEOUT, reserve_capacity};
 use crate::support::waiting::{WAIT_TIMEOUT, free_ports};
 
 /// A node: its settings, and its process while it runs.
@@ -32,6 +33,8 @@ pub(crate) struct Node {
 impl Node {
     /// Configures a node without starting it.
     pub(crate) fn new(number: u16, dir: PathBuf, settings: &[(&'static str, String)]) -> Self {
+        reserve_capacity();
+
         let http = free_ports();
         let mesh = http + 1;
         let base_settings = [
@@ -39,8 +42,7 @@ impl Node {
             ("HTTP_PORT", http.to_string()),
             ("GRPC_PORT", mesh.to_string()),
             ("DATA_DIR", dir.display().to_string()),
-            // A busy machine must not cause timeouts.
-            ("REQUEST_TIMEOUT", "10s".to_owned()),
+            ("REQUEST_TIMEOUT", REQUEST_TIMEOUT.to_owned()),
         ];
 
         Self {

@@ -11,6 +11,8 @@ use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioExecutor;
 use serde_json::Value;
 
+use super::transcript;
+
 type Http = hyper_util::client::legacy::Client<HttpConnector, Full<Bytes>>;
 type Headers<'a> = &'a [(&'a str, &'a str)];
 
@@ -49,12 +51,17 @@ impl Client {
     ) -> Result<Response, Box<dyn Error + Send + Sync>> {
         let method = Method::from_bytes(method.as_bytes()).unwrap();
         let request =
-            Request::builder().method(method).uri(format!("http://{}{path}", self.address));
+            Request::builder().method(&method).uri(format!("http://{}{path}", self.address));
         let request = headers.iter().fold(request, |r, (name, value)| r.header(*name, *value));
 
         let response = self.http.request(request.body(Full::new(body.into())).unwrap()).await?;
         let (parts, body) = response.into_parts();
         let body = body.collect().await?.to_bytes();
+
+        transcript::record(
+            &format!("{method} {path}: {} {:?}", parts.status, parts.headers),
+            &body,
+        );
         Ok(Response { status: parts.status.as_u16(), headers: parts.headers, body })
     }
 
