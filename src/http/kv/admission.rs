@@ -43,6 +43,14 @@ pub(super) struct Permit {
 }
 
 impl Permit {
+    /// Postpones the deadline, but not beyond the longest timeout that a proposer accepts.
+    pub(super) fn extend(&mut self, allowance: Duration) {
+        if !allowance.is_zero() {
+            let remaining = self.deadline.saturating_duration_since(Instant::now());
+            self.deadline += allowance.min(TIMEOUT_MAX.saturating_sub(remaining));
+        }
+    }
+
     /// Runs a write. A large write that takes unusually long is probably waiting for an
     /// unresponsive member, so its reservation is released early to let the next write start.
     pub(super) async fn run<T>(mut self, write: impl Future<Output = T>) -> T {

@@ -173,7 +173,12 @@ async fn read_with_permit(
     get: Get,
     timeout: Option<Duration>,
 ) -> Result<ReadResult, Problem> {
-    let permit = api.admission.admit_read(client, &get.key, timeout).await?;
+    let mut permit = api.admission.admit_read(client, &get.key, timeout).await?;
+    // A linearizable read runs Paxos if it finds an expired value.
+    if timeout.is_none() && get.level == Level::Linearizable {
+        permit.extend(api.node.paxos_allowance(&get.key));
+    }
+
     let extended_deadline = get.deadline;
     let get = Get { deadline: permit.deadline, ..get };
     let begin_wait = || {

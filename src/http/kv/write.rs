@@ -7,6 +7,7 @@
 use std::pin::pin;
 use std::time::Duration;
 
+use a3_node::Node;
 use a3_node::kv::request::{ConditionalPut, Edit, Failure, Put, Receipt, Write};
 use a3_types::limits::SMALL_VALUE_BYTES_MAX;
 use a3_types::{Key, Level, PrefixRules, Record, Ttl};
@@ -49,8 +50,11 @@ impl WriteRequest<'_> {
         let level = level.unwrap_or_default();
         let client = Requester::from_extensions(&parts.extensions);
 
-        let permit =
+        let mut permit =
             api.admission.admit_write(&client, &key, self.edit.size(), level, timeout).await?;
+        if timeout.is_none() {
+            permit.extend(self.distance_allowance(&api.node));
+        }
         let deadline = attempt_deadline(&api.node, &parts.headers, permit.deadline)?;
 
         let mut write = self.into_write(&api.default_ttls, level, permit.deadline);
@@ -89,6 +93,20 @@ impl WriteRequest<'_> {
                 api.node.now_lower_bound_ms(),
             )),
         }
+    }
+
+    /// Returns the extra time that the write needs if the nodes are far apart.
+    fn distance_allowance(&self, node: &Node) -> Duration {
+        let is_plain = matches!(self.edit, Edit::Write(_)) && self.conditions.is_empty();
+
+        let mut allowance = Duration::ZERO;
+        if !is_plain {
+            allowance += node.paxos_allowance(&self.key);
+        }
+        if self.edit.size() > SMALL_VALUE_BYTES_MAX {
+            allowance += node.large_value_allowance(&self.key);
+        }
+        allowance
     }
 
     /// Applies the default TTL, and decides whether the write has to go through Paxos.

@@ -4,6 +4,7 @@ pub(crate) mod backpressure;
 pub mod batch;
 pub mod conditional;
 pub mod coordinator;
+mod distance;
 mod epoch_wait;
 pub mod import;
 pub mod replica;

@@ -4,6 +4,7 @@
 //! output. All commands operate on the same key. Versions and ballots are numbered as they appear.
 //! `A3_WRITE_DOCS=1 cargo test --lib scenarios` records the output.
 
+mod distance;
 mod network;
 
 use std::fs;

@@ -21,7 +21,7 @@ use crate::testing::parts::options;
 use crate::testing::world::{SeededEntropy, Tasks};
 use crate::{Node, Options, Ports};
 
-/// The one-way latency between two nodes.
+/// The default one-way latency between two nodes.
 const LATENCY: Duration = Duration::from_millis(1);
 
 struct WallClock {
@@ -45,6 +45,8 @@ struct Machine {
 struct State {
     cut_off: Option<NodeNum>,
     loses_replies: Option<NodeNum>,
+    /// The one-way latency of each node. A link is as slow as the slower of its ends.
+    latencies: BTreeMap<NodeNum, Duration>,
     notes: Vec<String>,
     versions: Vec<Version>,
     ballots: Vec<Ballot>,
@@ -70,6 +72,10 @@ fn number<T: PartialEq>(known: &mut Vec<T>, item: T) -> usize {
 
 impl Cluster {
     pub(super) async fn start(nodes: u16, copies: u8) -> Arc<Self> {
+        Self::start_with_latency(nodes, copies, LATENCY).await
+    }
+
+    pub(super) async fn start_with_latency(nodes: u16, copies: u8, latency: Duration) -> Arc<Self> {
         let topology = topology(1, nodes, copies);
         let ring = Ring::new(Arc::clone(&topology));
         let mut keys = (0..).map(|n| Key::new(format!("key{n}")).unwrap());
@@ -85,6 +91,7 @@ impl Cluster {
 
         let started_at = Instant::now();
         for member in &topology.members {
+            cluster.set_latency(member.node, latency);
             let store = FakeStore::of(member.node);
             store.disk.lock().topology = Some(Arc::clone(&topology));
             let clock = Arc::new(WallClock { started_at, ahead: Mutex::default() });
@@ -120,6 +127,15 @@ impl Cluster {
         let mut state = self.state.lock();
         state.cut_off = node;
         state.loses_replies = None;
+    }
+
+    pub(super) fn set_latency(&self, node: NodeNum, latency: Duration) {
+        self.state.lock().latencies.insert(node, latency);
+    }
+
+    fn latency(&self, from: NodeNum, to: NodeNum) -> Duration {
+        let latencies = &self.state.lock().latencies;
+        latencies[&from].max(latencies[&to])
     }
 
     pub(super) fn lose_replies_to(&self, node: NodeNum) {
@@ -212,7 +228,7 @@ impl Link {
     async fn relay_replica_call(self, to: NodeNum, call: ReplicaCall, reply_to: ReplyTo) {
         let Self { cluster, me } = self;
         let request = call.request.clone();
-        let latency = if to == me { Duration::ZERO } else { LATENCY };
+        let latency = if to == me { Duration::ZERO } else { cluster.latency(me, to) };
         sleep(latency).await;
 
         let replies = ReplyInbox::new();
@@ -239,7 +255,8 @@ impl Link {
         request: PeerRequest,
     ) -> Result<PeerReply, PeerError> {
         let sent_at = Instant::now();
-        sleep(LATENCY).await;
+        let latency = self.cluster.latency(self.me, to);
+        sleep(latency).await;
         if !self.is_connected(to) {
             return Err(PeerError::Unreachable);
         }
@@ -254,7 +271,7 @@ impl Link {
         receiver.admit(&sender.header(to), to)?;
         let reply = Arc::clone(&receiver).handle(sender.header(to), request).await;
 
-        sleep(LATENCY).await;
+        sleep(latency).await;
         sender.admit(&receiver.header(from), from)?;
         sender.record_peer_clock(&receiver.header(from), sent_at);
         reply

@@ -9,9 +9,18 @@
 //!   its reads evenly, and all nodes choose the same proposer.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use a3_types::{Degradation, HealthReport, NodeNum, PeerRoundTrip, majority};
 use smallvec::SmallVec;
+
+/// How many round trips a timeout must cover. A conditional write takes up to seven: one to be
+/// forwarded, three for the running ballot and three for its own. TCP's slow start needs about as
+/// many to send 1 MiB.
+const ROUND_TRIPS_PER_TIMEOUT: u32 = 10;
+/// The default timeout of one second is enough for round trips of up to this length.
+const COVERED_ROUND_TRIP_MS: u32 = 100;
+const DISTANCE_ALLOWANCE_MAX: Duration = Duration::from_secs(4);
 
 /// The health reports of this node and of all members that it can reach.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -106,12 +115,30 @@ impl ClusterHealthView {
     pub fn order_for_proposals(&self, reachable: &mut [NodeNum], replicas: usize) {
         let voters = SmallVec::<[NodeNum; 4]>::from_slice(reachable);
         self.sort_by_cost(reachable, |node| {
-            let mut round_trips: SmallVec<[u32; 4]> =
-                voters.iter().map(|voter| self.round_trip_ms(node, *voter)).collect();
-            round_trips.sort_unstable();
-            let round_ms = round_trips.get(majority(replicas) - 1).copied().unwrap_or(0);
+            let round_ms = self.round_ms(node, &voters, replicas);
             (self.is_lagging(node) || self.has_degradation(node, Degradation::Slow), round_ms)
         });
+    }
+
+    /// Returns the extra time that `sender` needs for many round trips to a majority of a key's
+    /// `replicas`. It is zero if a majority is nearby, or if too few are `reachable`.
+    pub fn distance_allowance(
+        &self,
+        sender: NodeNum,
+        reachable: &[NodeNum],
+        replicas: usize,
+    ) -> Duration {
+        let round_ms = self.round_ms(sender, reachable, replicas);
+        let excess = Duration::from_millis(round_ms.saturating_sub(COVERED_ROUND_TRIP_MS).into());
+        (excess * ROUND_TRIPS_PER_TIMEOUT).min(DISTANCE_ALLOWANCE_MAX)
+    }
+
+    /// Returns how long `sender` waits for a majority of `replicas`, or 0 if `voters` are too few.
+    fn round_ms(&self, sender: NodeNum, voters: &[NodeNum], replicas: usize) -> u32 {
+        let mut round_trips: SmallVec<[u32; 4]> =
+            voters.iter().map(|voter| self.round_trip_ms(sender, *voter)).collect();
+        round_trips.sort_unstable();
+        round_trips.get(majority(replicas) - 1).copied().unwrap_or(0)
     }
 
     /// Sorts healthy nodes before degraded ones, and then by latency. `cost` returns `(is_degraded,
@@ -207,6 +234,21 @@ mod tests {
         assert_eq!(readers(&health_view(1, ZONES, &[]), [3, 2, 1]), [1, 2, 3]);
         assert_eq!([1, 2, 3].map(|me| proposer(&health_view(me, ZONES, &[]), [3, 2, 1])), [2; 3]);
         assert_eq!(health_view(1, ZONES, &[]).degraded(), []);
+    }
+
+    #[test]
+    fn timeout_grows_only_if_the_nearest_majority_is_far_away() {
+        let extra_ms = |round_trips, reachable: &[u16]| {
+            let reachable: Vec<_> = reachable.iter().copied().map(NodeNum).collect();
+            let view = health_view(1, round_trips, &[]);
+            view.distance_allowance(NodeNum(1), &reachable, 3).as_millis()
+        };
+
+        assert_eq!(extra_ms(NEAR, &[1, 2, 3]), 0);
+        assert_eq!(extra_ms(SLOW_N2, &[1, 2, 3]), 0);
+        assert_eq!(extra_ms(SLOW_N2, &[1, 2]), 2_000);
+        assert_eq!(extra_ms(SLOW_N2, &[2]), 0, "waiting cannot replace a majority");
+        assert_eq!(extra_ms([[900; 3]; 3], &[1, 2, 3]), 4_000);
     }
 
     #[test]

@@ -1,0 +1,81 @@
+//! Whole nodes that are far apart, in virtual time.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use a3_types::{Addition, Condition, Edit, IdempotencyId, NodeNum, Update, read_counter};
+use futures_util::future::join_all;
+use tokio::time::{Instant, sleep};
+
+use super::network::Cluster;
+use crate::kv::request::{ConditionalPut, Failure, Receipt};
+
+const NODES: [NodeNum; 3] = [NodeNum(1), NodeNum(2), NodeNum(3)];
+/// The first home replica of the cluster's key.
+const PROPOSER: NodeNum = NodeNum(1);
+const ROUND_TRIP: Duration = Duration::from_millis(300);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+/// Long enough for all nodes to measure their round trips and hear each other's reports.
+const MEASUREMENT_TIME: Duration = Duration::from_secs(15);
+
+async fn distant_cluster(copies: u8) -> Arc<Cluster> {
+    let cluster = Cluster::start_with_latency(3, copies, ROUND_TRIP / 2).await;
+    sleep(MEASUREMENT_TIME).await;
+    cluster
+}
+
+/// Returns an increment with the default timeout of the node `at`.
+fn increment(cluster: &Cluster, at: NodeNum) -> ConditionalPut {
+    let allowance = cluster.node(at).paxos_allowance(&cluster.key);
+    ConditionalPut {
+        key: cluster.key.clone(),
+        condition: Condition::default(),
+        edit: Edit::Update { update: Update::Add(Addition::new(1)), ttl: None },
+        idempotency: None,
+        deadline: Instant::now() + REQUEST_TIMEOUT + allowance,
+    }
+}
+
+async fn add(
+    cluster: &Cluster,
+    at: NodeNum,
+    idempotency: Option<IdempotencyId>,
+) -> Result<Receipt, Failure> {
+    cluster.node(at).put_if(ConditionalPut { idempotency, ..increment(cluster, at) }).await
+}
+
+/// Lets two clients at every node increment the key, and checks that each increment counts once.
+async fn assert_all_increments_count(cluster: &Cluster) {
+    let clients = NODES.repeat(2).into_iter().map(async |at| {
+        let mut sums = Vec::new();
+        for _ in 0..5 {
+            let receipt = add(cluster, at, None).await.unwrap();
+            sums.push(read_counter(&receipt.value.unwrap()).unwrap());
+        }
+        sums
+    });
+
+    let mut sums = join_all(clients).await.concat();
+    sums.sort_unstable();
+    assert_eq!(sums, Vec::from_iter(1..=30));
+}
+
+#[tokio::test(start_paused = true)]
+async fn contended_increments_succeed_between_distant_nodes() {
+    for copies in [2, 3] {
+        assert_all_increments_count(&*distant_cluster(copies).await).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_slow_node_among_three_copies_extends_only_its_own_large_writes() {
+    let cluster = Cluster::start(3, 3).await;
+    cluster.set_latency(PROPOSER, ROUND_TRIP / 2);
+    sleep(MEASUREMENT_TIME).await;
+
+    for at in NODES {
+        let node = cluster.node(at);
+        assert_eq!(node.paxos_allowance(&cluster.key), Duration::ZERO, "{at}");
+        assert_eq!(node.large_value_allowance(&cluster.key).is_zero(), at != PROPOSER, "{at}");
+    }
+}
