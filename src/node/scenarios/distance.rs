@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
 use super::network::Cluster;
-use crate::kv::request::{ConditionalPut, Failure, Receipt};
+use crate::kv::request::{ConditionalPut, Failure, FailureKind, Receipt};
 
 const NODES: [NodeNum; 3] = [NodeNum(1), NodeNum(2), NodeNum(3)];
 /// The first home replica of the cluster's key.
@@ -78,4 +78,40 @@ async fn one_slow_node_among_three_copies_extends_only_its_own_large_writes() {
         assert_eq!(node.paxos_allowance(&cluster.key), Duration::ZERO, "{at}");
         assert_eq!(node.large_value_allowance(&cluster.key).is_zero(), at != PROPOSER, "{at}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn retries_of_a_slow_write_need_no_second_ballot() {
+    let cluster = distant_cluster(3).await;
+    let request = IdempotencyId { key: 7, request: 1 };
+    let started_at = Instant::now();
+
+    let attempt_after = async |delay| {
+        sleep(delay).await;
+        add(&cluster, PROPOSER, Some(request)).await.unwrap()
+    };
+    let overlapping = join_all([Duration::ZERO, ROUND_TRIP].map(attempt_after)).await;
+    let later = attempt_after(Duration::ZERO).await;
+
+    assert!(started_at.elapsed() < 4 * ROUND_TRIP, "{:?}", started_at.elapsed());
+    assert_eq!(overlapping, [later.clone(), later]);
+
+    let other_request = IdempotencyId { request: 2, ..request };
+    let failure = add(&cluster, PROPOSER, Some(other_request)).await.unwrap_err();
+    assert_eq!(failure.kind, FailureKind::IdempotencyKeyReused);
+}
+
+#[tokio::test(start_paused = true)]
+async fn retry_completes_a_slow_write_whose_outcome_is_unknown() {
+    let cluster = distant_cluster(3).await;
+    let idempotency = Some(IdempotencyId { key: 7, request: 1 });
+    let deadline = Instant::now() + ROUND_TRIP * 3 / 2;
+    let hurried = ConditionalPut { idempotency, deadline, ..increment(&cluster, PROPOSER) };
+
+    let failure = cluster.node(PROPOSER).put_if(hurried).await.unwrap_err();
+    assert_eq!(failure.kind, FailureKind::TimedOut);
+
+    let receipt = add(&cluster, PROPOSER, idempotency).await.unwrap();
+    assert_eq!(receipt.value, Some("1".into()));
+    assert_eq!(receipt.acked.len(), 2);
 }

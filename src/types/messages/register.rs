@@ -82,7 +82,7 @@ impl ResultId {
 pub type StoredResult = (ResultId, IdempotencyRecord);
 
 /// Identifies a request by two hashes: one of its `Idempotency-Key` and one of its contents.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct IdempotencyId {
     /// Hash of the `Idempotency-Key`, as the client sent it.
     pub key: u128,

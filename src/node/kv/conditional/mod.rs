@@ -18,6 +18,7 @@ pub(crate) mod metrics;
 mod propose;
 mod queue;
 mod read;
+mod retry_cache;
 mod sequence;
 mod steps;
 mod unused_ballots;

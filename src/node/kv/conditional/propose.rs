@@ -26,6 +26,8 @@ use crate::trace::{self, debug_log};
 /// each retry.
 const BALLOT_BACKOFF: Backoff =
     Backoff { initial_delay: Duration::from_millis(4), max_delay: Duration::from_millis(200) };
+/// After a batch this slow, its clients may already be retrying, so its verdicts are cached.
+const SLOW_BATCH_DURATION: Duration = Duration::from_millis(300);
 
 struct ActiveBatch<'a> {
     key: &'a Key,
@@ -209,6 +211,7 @@ impl ConditionalWrites {
 
     /// Runs Paxos for a batch, and returns a result for each of its operations.
     async fn decide<'a>(&'a self, mut batch: ActiveBatch<'a>) -> Vec<ProposalResult> {
+        let started_at = Instant::now();
         let outcome = self.run_ballots(&mut batch).await;
 
         // Publish the key's latest record, so that delayed responses to failed conditions can
@@ -217,6 +220,14 @@ impl ConditionalWrites {
         let current =
             if is_chosen { batch.machine.lock().evaluated_record().cloned() } else { None };
         self.queue.publish_record(batch.key, current);
+
+        if let Ok(verdicts) = &outcome
+            && started_at.elapsed() >= SLOW_BATCH_DURATION
+        {
+            // Release the machine first, because a timeout locks the queue and then the machine.
+            let retry_verdicts = batch.machine.lock().retry_verdicts(verdicts);
+            self.queue.answer_retries(batch.key, retry_verdicts);
+        }
 
         let machine = batch.machine.lock();
         match outcome {

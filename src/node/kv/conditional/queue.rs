@@ -9,7 +9,7 @@
 //! write would cost a request from every client. The responses to losers are therefore staggered.
 //!
 //! Invariants: a key has at most one task, and its operations are decided in arrival order. A key
-//! with no operations and no task uses no memory.
+//! with no operations and no task uses no memory outside the bounded [`RetryCache`].
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -17,11 +17,12 @@ use std::time::Duration;
 
 use a3_protocol::register::ProposerMachine;
 use a3_types::limits::MESH_MESSAGE_BYTES_MAX;
-use a3_types::{Key, Proposal, Record, Verdict};
+use a3_types::{IdempotencyId, Key, Proposal, Record, Verdict};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout_at};
 
+use super::retry_cache::RetryCache;
 use crate::kv::request::Failure;
 use crate::trace::{self, TraceContext};
 
@@ -50,6 +51,7 @@ struct KeyQueues {
     queues: BTreeMap<Key, KeyQueue>,
     ticket_count: usize,
     last_ticket_number: u64,
+    retry_cache: RetryCache,
 }
 
 #[derive(Debug, Default)]
@@ -111,15 +113,13 @@ impl ProposalQueue {
         let key = proposal.key.clone();
         let (reply, result_receiver) = oneshot::channel();
 
-        let queue = keys.queues.entry(key.clone()).or_default();
         let trace_context = TraceContext::current();
-        queue.waiting_operations.push_back(WaitingOperation {
-            ticket_number: number,
-            proposal,
-            deadline,
-            trace_context,
-            reply,
-        });
+        let operation =
+            WaitingOperation { ticket_number: number, proposal, deadline, trace_context, reply };
+        let unanswered = operation.answer_from(&keys.retry_cache);
+
+        let queue = keys.queues.entry(key.clone()).or_default();
+        queue.waiting_operations.extend(unanswered);
         queue.ticket_count += 1;
 
         let needs_task = !std::mem::replace(&mut queue.has_task, true);
@@ -170,6 +170,19 @@ impl ProposalQueue {
         let machine = Arc::new(Mutex::new(new_machine(proposals)));
         queue.running_batch = Some((numbers, Arc::clone(&machine)));
         Some(ProposalBatch { machine, deadline, trace_context, reply_senders })
+    }
+
+    /// Answers the retries of a batch's requests, both those that are waiting and those to come.
+    pub(super) fn answer_retries(&self, key: &Key, verdicts: Vec<(IdempotencyId, Verdict)>) {
+        let KeyQueues { queues, retry_cache, .. } = &mut *self.keys.lock();
+        for (request, verdict) in verdicts {
+            retry_cache.insert(key, request, verdict);
+        }
+
+        let Some(queue) = queues.get_mut(key) else { return };
+        for operation in std::mem::take(&mut queue.waiting_operations) {
+            queue.waiting_operations.extend(operation.answer_from(retry_cache));
+        }
     }
 
     /// Publishes the key's record after a batch. Call this before sending the batch's results.
@@ -228,6 +241,20 @@ impl QueueTicket<'_> {
         let Some(queue) = keys.queues.get_mut(&self.key) else { return now };
         let next = queue.last_rejection_due_at.map_or(now, |last| last + REJECTION_INTERVAL);
         *queue.last_rejection_due_at.insert(next.clamp(now, now + REJECTION_DELAY_MAX))
+    }
+}
+
+impl WaitingOperation {
+    /// Sends the operation's cached verdict, or returns the operation if there is none.
+    fn answer_from(self, cache: &RetryCache) -> Option<Self> {
+        let Proposal { key, idempotency, .. } = &self.proposal;
+        let Some(verdict) = idempotency.and_then(|request| cache.get(key, request)) else {
+            return Some(self);
+        };
+
+        // The client may have disconnected.
+        let _ = self.reply.send(Ok(verdict));
+        None
     }
 }
 

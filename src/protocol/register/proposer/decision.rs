@@ -4,8 +4,8 @@
 //! the final record is stored.
 
 use a3_types::{
-    Edit, Hlc, IdempotencyHistory, IdempotencyRecord, IdempotentResult, Proposal, Record,
-    ReplyError, Update, Verdict, Version, read_counter,
+    Edit, Hlc, IdempotencyHistory, IdempotencyId, IdempotencyRecord, IdempotentResult, Proposal,
+    Record, ReplyError, Update, Verdict, Version, read_counter,
 };
 
 use super::ProposerMachine;
@@ -52,6 +52,17 @@ impl ProposerMachine {
 
         let has_written = current_record.as_ref().map(|record| record.version) != base_version;
         Decision { current_record, has_written, recent_results: results.finish(), verdicts }
+    }
+
+    /// Given the batch's final verdicts, returns those that another ballot would give to retries of
+    /// its requests. A request is left out unless its result has been chosen and written.
+    pub fn retry_verdicts(&self, verdicts: &[Verdict]) -> Vec<(IdempotencyId, Verdict)> {
+        let results = self.proposals.iter().zip(verdicts);
+        results
+            .filter_map(|(proposal, verdict)| {
+                Some((proposal.idempotency?, retry_verdict(proposal, verdict)?))
+            })
+            .collect()
     }
 
     /// Returns a verdict if the operation must not be evaluated, for example because it is a retry.
@@ -168,6 +179,21 @@ fn applied_result(edit: &Edit, created: bool, value: Option<&[u8]>) -> Option<Id
             Some(if created { IdempotentResult::Created } else { IdempotentResult::Replaced })
         }
     }
+}
+
+fn retry_verdict(proposal: &Proposal, original: &Verdict) -> Option<Verdict> {
+    // This request was a retry itself.
+    if let Verdict::FailedBefore { .. } = original {
+        return Some(original.clone());
+    }
+
+    let mut verdict = replay_verdict(&idempotency_record(proposal, original, 0)?);
+    if let Verdict::Applied { acked: replicas, .. } = original
+        && let Verdict::Applied { acked, .. } = &mut verdict
+    {
+        acked.clone_from(replicas);
+    }
+    Some(verdict)
 }
 
 /// Rebuilds the original verdict for a retried request.
