@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use a3_ports::{Backup, BackupError};
 use a3_protocol::topology::change::TopologyRequest;
-use a3_types::{Epoch, InstanceId, Key, Level, NodeNum, Topology};
+use a3_types::{Degradation, Epoch, InstanceId, Key, Level, NodeNum, Topology};
 use bytes::Bytes;
 use tokio::time::Instant;
 
@@ -100,7 +100,11 @@ impl Node {
             health.view().order_for_reads(&mut live);
             live
         } else {
-            self.conditional.proposers(&replicas)
+            // Plain writes follow the same route, and they need not wait for a slow proposer.
+            let view = health.view();
+            let mut proposers = self.conditional.proposers(&replicas);
+            proposers.sort_by_key(|node| view.has_degradation(*node, Degradation::Slow));
+            proposers
         };
         Some((self.parts.me, *candidates.first()?))
     }

@@ -115,3 +115,18 @@ async fn retry_completes_a_slow_write_whose_outcome_is_unknown() {
     assert_eq!(receipt.value, Some("1".into()));
     assert_eq!(receipt.acked.len(), 2);
 }
+
+#[tokio::test(start_paused = true)]
+async fn slow_node_stays_the_proposer_of_two_copies_but_gets_no_clients() {
+    let cluster = Cluster::start(3, 2).await;
+    cluster.set_latency(PROPOSER, Duration::from_millis(200));
+    sleep(MEASUREMENT_TIME).await;
+
+    assert_all_increments_count(&cluster).await;
+
+    for at in NODES {
+        let node = cluster.node(at);
+        assert_eq!(node.conditional.proposers(&NODES[..2])[0], PROPOSER, "{at}");
+        assert_eq!(node.route(&cluster.key, false), Some((at, NodeNum(2))));
+    }
+}

@@ -116,7 +116,10 @@ impl ClusterHealthView {
         let voters = SmallVec::<[NodeNum; 4]>::from_slice(reachable);
         self.sort_by_cost(reachable, |node| {
             let round_ms = self.round_ms(node, &voters, replicas);
-            (self.is_lagging(node) || self.has_degradation(node, Degradation::Slow), round_ms)
+            // With two replicas, every ballot waits for the slow one anyway. Changing the proposer
+            // would only make the two compete until all nodes have heard the news.
+            let is_slow = replicas > 2 && self.has_degradation(node, Degradation::Slow);
+            (self.is_lagging(node) || is_slow, round_ms)
         });
     }
 
