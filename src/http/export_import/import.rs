@@ -48,6 +48,9 @@ pub(in crate::http) const IMPORTS_MAX: usize = 4;
 /// How often to check whether the node is stopping while waiting for more of the body.
 const STOP_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Many lines share the network, so on a slow link, shorter attempts would all expire together.
+const ATTEMPT_TIMEOUT_MIN: Duration = Duration::from_secs(8);
+
 parameters! {
     ImportParameters {
         format: TransferFormat = FORMAT,
@@ -163,7 +166,12 @@ pub(super) async fn import(State(api): Api, request: Request) -> Result<Json<Imp
         (_, Some(true)) => WriteMode::Linearizable,
         _ => WriteMode::Quorum,
     };
-    let options = Options { restamp, new_writes, is_admin, attempt: api.request_timeout };
+    let attempt = match new_writes {
+        // Only a retry takes a conditional write away from a proposer that hangs.
+        WriteMode::IfAbsent => api.request_timeout,
+        WriteMode::Quorum | WriteMode::Linearizable => api.request_timeout.max(ATTEMPT_TIMEOUT_MIN),
+    };
+    let options = Options { restamp, new_writes, is_admin, attempt };
 
     let result = if dry_run {
         Box::pin(source.preview(options)).await

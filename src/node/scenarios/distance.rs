@@ -3,11 +3,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use a3_types::{Addition, Condition, Edit, IdempotencyId, NodeNum, Update, read_counter};
+use a3_types::{
+    Addition, Condition, Edit, IdempotencyId, NewContent, NodeNum, Update, read_counter,
+};
 use futures_util::future::join_all;
+use futures_util::stream;
 use tokio::time::{Instant, sleep};
 
 use super::network::Cluster;
+use crate::kv::import::{self, ImportEntry, ImportLine, LineResult, WriteMode};
 use crate::kv::request::{ConditionalPut, Failure, FailureKind, Receipt};
 
 const NODES: [NodeNum; 3] = [NodeNum(1), NodeNum(2), NodeNum(3)];
@@ -129,4 +133,24 @@ async fn slow_node_stays_the_proposer_of_two_copies_but_gets_no_clients() {
         assert_eq!(node.conditional.proposers(&NODES[..2])[0], PROPOSER, "{at}");
         assert_eq!(node.route(&cluster.key, false), Some((at, NodeNum(2))));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn import_of_an_absent_key_is_reported_as_stored_between_distant_nodes() {
+    let cluster = distant_cluster(2).await;
+    let entry = ImportEntry::New { content: NewContent::value("v"), expires_at_ms: None };
+    let line = ImportLine { number: 1, key: cluster.key.clone(), entry };
+    let options = import::Options {
+        restamp: false,
+        new_writes: WriteMode::IfAbsent,
+        is_admin: false,
+        attempt: REQUEST_TIMEOUT,
+    };
+
+    let mut results = Vec::new();
+    let lines = stream::iter([Ok::<_, ()>(line)]);
+    let node = cluster.node(NodeNum(3));
+    node.import(lines, options, |_, result| results.push(result)).await.unwrap();
+
+    assert_eq!(results, [LineResult::Stored]);
 }

@@ -57,8 +57,14 @@ impl Node {
         };
 
         // An attempt that expires while a large value is still in transit would send it again.
-        let transfer_allowance = transfer_time(line.bytes());
-        let give_up_at = Instant::now() + LINE_TIMEOUT + transfer_allowance;
+        let mut allowance = transfer_time(line.bytes());
+        if options.new_writes == WriteMode::IfAbsent {
+            allowance += self.paxos_allowance(&line.key);
+        }
+
+        // The first attempt gets its full time, so that a longer timeout helps on a very slow link.
+        let mut deadline = Instant::now() + options.attempt + allowance;
+        let give_up_at = Instant::now() + LINE_TIMEOUT + allowance;
         let mut attempts = 0;
         loop {
             let delay = RETRY_BACKOFF.delay(attempts);
@@ -68,7 +74,6 @@ impl Node {
                 return Ok(LineResult::Refused(refusal));
             }
 
-            let deadline = (Instant::now() + options.attempt + transfer_allowance).min(give_up_at);
             match self.import_once(line, &mut write, options.new_writes, deadline).await {
                 Ok(result) => return Ok(result),
                 Err(failure) if Instant::now() + delay >= give_up_at || self.is_stopping() => {
@@ -81,6 +86,7 @@ impl Node {
 
             sleep(delay).await;
             attempts += 1;
+            deadline = (Instant::now() + options.attempt + allowance).min(give_up_at);
         }
     }
 
