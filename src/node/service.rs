@@ -89,6 +89,9 @@ impl Node {
 
     /// Returns this node's number and the best home replica for a request: the nearest one for a
     /// read, or the proposer for a write. Returns `None` if no home replica is reachable.
+    ///
+    /// If that replica is at another site, this node names itself instead, because the client's
+    /// trip to the replica would cost at least as much as it saves.
     pub fn route(&self, key: &Key, is_read: bool) -> Option<(NodeNum, NodeNum)> {
         let ring = self.parts.routing.ring()?;
         let health = &self.parts.health;
@@ -106,7 +109,10 @@ impl Node {
             proposers.sort_by_key(|node| view.has_degradation(*node, Degradation::Slow));
             proposers
         };
-        Some((self.parts.me, *candidates.first()?))
+
+        let me = self.parts.me;
+        let best = *candidates.first()?;
+        Some((me, if health.round_trip(best).is_nearby() { best } else { me }))
     }
 
     /// Returns a page of keys in order; see [`Lister::list_page`].

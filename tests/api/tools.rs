@@ -324,10 +324,12 @@ async fn route_names_a_home_replica_only_to_clients_that_ask() {
         let node = cluster.at(number);
         let name = format!("n{number}");
         for method in ["GET", "PUT", "DELETE", "HEAD"] {
-            // The response has no routing hint while both home replicas are slow to reply.
-            let got = eventually("a response has a route", async || {
+            // The response has no routing hint while both home replicas are slow to reply. On a
+            // busy machine, they may also seem distant at first, and the node then names itself.
+            let got = eventually("a response has a route to a home replica", async || {
                 let got = node.request(method, "/kv/k", &route_header, "").await;
-                got.header("a3-home").is_some().then_some(got)
+                let home = got.header("a3-home")?;
+                (home != name || homes.contains(&home)).then_some(got)
             })
             .await;
             let home = got.header("a3-home").unwrap();

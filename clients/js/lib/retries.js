@@ -69,6 +69,10 @@ class Nodes {
     if (!route || !home) return;
 
     this.#states[node].name = name;
+
+    // A retry or a search may have reached another site, whose advice is wrong for this client.
+    if (node !== this.defaultNode && name !== this.#homes.get(route)) return;
+
     if (this.#homes.size >= ROUTES_MAX) this.#homes.clear();
     this.#homes.set(route, home);
   }

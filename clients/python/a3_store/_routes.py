@@ -61,7 +61,10 @@ class Routes:
         self.names[node] = response.headers.get("A3-Node") or self.names[node] or ""
         if len(self.homes) >= ROUTES_MAX:
             self.homes = {}
-        if home := response.headers.get("A3-Home"):
+
+        # A retry or a search may have reached another site, whose advice is wrong for this client.
+        is_own_site = node == self.default_node or self.names[node] == self.homes.get(route)
+        if is_own_site and (home := response.headers.get("A3-Home")):
             self.homes[route] = home
 
     def avoid(self, node: int, error: StoreError) -> None:

@@ -154,3 +154,16 @@ async fn import_of_an_absent_key_is_reported_as_stored_between_distant_nodes() {
 
     assert_eq!(results, [LineResult::Stored]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn routes_never_lead_to_another_site() {
+    let nearby = Cluster::start(3, 2).await;
+    let distant = distant_cluster(2).await;
+
+    for at in NODES {
+        assert_eq!(nearby.node(at).route(&nearby.key, false), Some((at, PROPOSER)));
+        for is_read in [false, true] {
+            assert_eq!(distant.node(at).route(&distant.key, is_read), Some((at, at)));
+        }
+    }
+}

@@ -8,6 +8,8 @@ use a3_types::PeerRoundTrip;
 
 const PROBES_TO_RAISE_ESTIMATE: usize = 3;
 const PROBES_TO_LOWER_ESTIMATE: usize = 6;
+/// No local network has round trips this long.
+const DISTANT_ROUND_TRIP_MS: u32 = 20;
 
 /// An estimated round-trip time, in milliseconds.
 #[derive(Clone, Copy, Debug, Default)]
@@ -52,6 +54,12 @@ impl RoundTrip {
     /// Returns the shortest round-trip time ever measured.
     pub fn best_ms(&self) -> u32 {
         self.best_ms.unwrap_or(0)
+    }
+
+    /// Whether the peer is known to be at the same site. Later load cannot change this, because the
+    /// shortest round trip decides.
+    pub fn is_nearby(&self) -> bool {
+        self.best_ms.is_some_and(|ms| ms < DISTANT_ROUND_TRIP_MS)
     }
 
     /// Whether the estimate may be about to change, so that the peer needs more probes.
