@@ -109,7 +109,9 @@ class Attempts:
     def _with_advice(self, best_error: StoreError) -> StoreError:
         if self._errors and not _helpfulness(best_error):
             message = f"no node responds ({'; '.join(map(str, self._errors.values()))})"
-            if not self.routes.has_connected:
+            # A node that has accepted the request is running, however slowly.
+            was_received = any(error.may_be_applied for error in self._errors.values())
+            if not self.routes.has_connected and not was_received:
                 message += f". {_how_to_start()}, or check the addresses (A3_HOST)"
             best_error.args = (message,)
         return best_error

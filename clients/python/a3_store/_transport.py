@@ -24,12 +24,14 @@ WARNING_INTERVAL = 10
 LARGE_BODY_BYTES = 16 * 1024
 
 
-def _explain_slow_upload(error: StoreError, request: Request) -> None:
-    """Every retry starts the upload again, so a longer `timeout` alone would not help."""
+def _explain_slow_attempt(error: StoreError, request: Request) -> None:
     is_timeout = error.code == "unreachable" or error.status == 408
     if is_timeout and len(request.body or b"") >= LARGE_BODY_BYTES:
+        # Every retry starts the upload again, so a longer `timeout` alone would not help.
         advice = "If the upload is too slow for one attempt, raise attempt_timeout and timeout"
         error.args = (f"{error}. {advice}",)
+    elif error.code == "unreachable":
+        error.args = (f"{error}. If the nodes are slow or far away, raise the client's timeouts",)
 
 
 class Transport:
@@ -148,7 +150,7 @@ class Transport:
         except StoreError as error:
             error.may_be_applied = request.may_be_applied
             if was_slow:
-                _explain_slow_upload(error, request)
+                _explain_slow_attempt(error, request)
             raise
         finally:
             if release_permit:

@@ -93,6 +93,9 @@ pub(super) enum DevCommand {
         args: DevClusterArgs,
     },
     /// Delay each message to or from a node.
+    ///
+    /// A round trip takes twice the delay. The nodes need about two seconds to measure it and adapt
+    /// their timeouts.
     Slow {
         /// Node, such as n2.
         #[arg(value_parser = parse_node)]

@@ -15,6 +15,10 @@ const THIRD_COPY_ADVICE: &str = "Conditional writes, linearizable requests and r
 const PREFIX_FULL_ADVICE: &str = "Disk usage has reached the PREFIX_DISK_MAX limit for this key. \
     Delete keys or raise the limit. To see what is using the space, run: a3 du";
 
+/// Advice for a request that ran out of time although no replica has failed.
+const TIMEOUT_ADVICE: &str = "If the nodes are slow or far apart, raise their REQUEST_TIMEOUT, for \
+    example to 30s. Except for imports, you can also pass ?timeout= (--timeout in the CLI)";
+
 /// Explains how a write's outcome can be unknown even though no replica has failed.
 const CONCURRENT_WRITE_DETAIL: &str = "another node wrote this key concurrently, so it is unknown \
      whether this write was applied. A write with an Idempotency-Key can be retried safely";
@@ -29,8 +33,8 @@ pub(in crate::http) enum FailedOperation {
 /// which is always safe.
 pub(in crate::http) fn failure_problem(operation: FailedOperation, failure: Failure) -> Problem {
     let problem = match failure.kind {
-        FailureKind::Unavailable => Problem::new(Code::Unavailable, describe_shortage(&failure)),
-        FailureKind::TimedOut => Problem::new(Code::TimedOut, describe_shortage(&failure)),
+        FailureKind::Unavailable => Problem::new(Code::Unavailable, explain_shortage(&failure)),
+        FailureKind::TimedOut => Problem::new(Code::TimedOut, explain_shortage(&failure)),
         FailureKind::DiskFull => Problem::new(Code::DiskFull, describe_shortage(&failure)),
         FailureKind::ClockSkew { .. } => Problem::new(Code::ClockSkew, failure.kind.to_string()),
         FailureKind::NotReady => Problem::new(Code::NotReady, failure.kind.to_string()),
@@ -41,7 +45,10 @@ pub(in crate::http) fn failure_problem(operation: FailedOperation, failure: Fail
             return condition_failed(version.as_ref())
                 .with_outcome(outcome_of_rejection(failure.outcome));
         }
-        FailureKind::Conflict => return rejection_problem(Code::Conflict, &failure),
+        FailureKind::Conflict => {
+            return Problem::new(Code::Conflict, format!("{}. {TIMEOUT_ADVICE}", failure.kind))
+                .with_outcome(outcome_of_rejection(failure.outcome));
+        }
         FailureKind::Unfit { error, .. } => {
             let code = match error {
                 UpdateError::OutOfRange { .. } => Code::OutOfRange,
@@ -83,6 +90,27 @@ pub(in crate::http) fn condition_failed(version: Option<&Version>) -> Problem {
         None => "the condition is false: the key has no value".to_owned(),
     };
     Problem::new(Code::PreconditionFailed, detail)
+}
+
+/// Like [`describe_shortage`], but also suggests a longer timeout if that could have helped.
+fn explain_shortage(failure: &Failure) -> String {
+    let description = describe_shortage(failure);
+    if could_succeed_later(failure) {
+        format!("{description}. {TIMEOUT_ADVICE}")
+    } else {
+        description
+    }
+}
+
+/// Whether some replicas were merely late, and enough remain without those that really failed.
+fn could_succeed_later(failure: &Failure) -> bool {
+    let Failure { failed, level, placement: Some(placement), .. } = failure else { return false };
+    let is_late = |error: &ReplyError| {
+        matches!(error, ReplyError::NoReply | ReplyError::Peer(PeerError::TimedOut))
+    };
+    let is_usable = |node| failed.iter().all(|(other, error)| *other != node || is_late(error));
+
+    failed.iter().any(|(_, error)| is_late(error)) && placement.meets(*level, is_usable)
 }
 
 /// Explains why too few replicas took part in an operation, and what can be done about it.
@@ -263,9 +291,13 @@ mod tests {
         }
     }
 
-    /// Returns the detail for a failure with these write sets. `reasons` contains the replies of
-    /// n1, n2 and so on, where an empty string stands for an acknowledgement.
     fn detail(kind: FailureKind, level: Level, sets: &[&[u16]], reasons: &[&str]) -> String {
+        describe_shortage(&failure(kind, level, sets, reasons))
+    }
+
+    /// Returns a failure with these write sets. `reasons` contains the replies of
+    /// n1, n2 and so on, where an empty string stands for an acknowledgement.
+    fn failure(kind: FailureKind, level: Level, sets: &[&[u16]], reasons: &[&str]) -> Failure {
         let write_sets = sets.iter().map(|set| set.iter().copied().map(NodeNum).collect());
         let placement = Placement { write_sets: write_sets.collect(), ..Placement::default() };
 
@@ -274,6 +306,7 @@ mod tests {
             ReplyError::NoReply,
             ReplyError::Peer(PeerError::Unreachable),
             ReplyError::Peer(PeerError::Lost),
+            ReplyError::Peer(PeerError::TimedOut),
         ];
         let reason = |text| {
             known
@@ -285,7 +318,7 @@ mod tests {
         let replies = (1..).map(NodeNum).zip(reasons.iter().map(|error| (*error).to_owned()));
         let (acked, failed): (Vec<_>, Vec<_>) = replies.partition(|(_, error)| error.is_empty());
 
-        describe_shortage(&Failure {
+        Failure {
             kind,
             outcome: Some(Outcome::Unknown),
             level,
@@ -295,7 +328,7 @@ mod tests {
             failed: failed.into_iter().map(|(node, error)| (node, reason(error))).collect(),
             failed_condition: None,
             down_for: None,
-        })
+        }
     }
 
     #[test]
@@ -339,6 +372,20 @@ mod tests {
         let of = |reasons| detail(FailureKind::TimedOut, Level::Linearizable, &[&[1, 2]], reasons);
         assert_eq!(of(&[]), CONCURRENT_WRITE_DETAIL);
         assert_eq!(of(&["timed out"]), "0 of 2 replicas replied in time, this request needs 2");
+    }
+
+    #[test]
+    fn longer_timeout_is_advised_only_if_it_could_have_helped() {
+        let advises = |reasons: &[&str]| {
+            let failure =
+                failure(FailureKind::TimedOut, Level::Linearizable, &[&[1, 2, 3]], reasons);
+            explain_shortage(&failure).ends_with(TIMEOUT_ADVICE)
+        };
+
+        assert!(advises(&["timed out"]));
+        assert!(advises(&["", &ReplyError::NoReply.to_string(), "unreachable"]));
+        assert!(!advises(&["timed out", "unreachable", "unreachable"]));
+        assert!(!advises(&[]), "another node overtook the write");
     }
 
     #[test]

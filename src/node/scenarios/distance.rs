@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use a3_types::{
-    Addition, Condition, Edit, IdempotencyId, NewContent, NodeNum, Update, read_counter,
+    Addition, Condition, Edit, IdempotencyId, NewContent, NodeNum, PeerError, ReplyError, Update,
+    read_counter,
 };
 use futures_util::future::join_all;
 use futures_util::stream;
@@ -166,4 +167,16 @@ async fn routes_never_lead_to_another_site() {
             assert_eq!(distant.node(at).route(&distant.key, is_read), Some((at, at)));
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn short_deadline_is_exact_and_reported_as_a_timeout() {
+    let cluster = distant_cluster(3).await;
+    let deadline = Instant::now() + ROUND_TRIP * 5 / 2;
+    let hurried = ConditionalPut { deadline, ..increment(&cluster, PROPOSER) };
+
+    let failure = cluster.node(PROPOSER).put_if(hurried).await.unwrap_err();
+
+    assert_eq!(Instant::now(), deadline);
+    assert_eq!(failure.failed, [(PROPOSER, ReplyError::Peer(PeerError::TimedOut))]);
 }

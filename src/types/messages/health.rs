@@ -64,7 +64,10 @@ impl Degradation {
             Self::UnreachableFromPeers => {
                 format!("check the firewall, ADVERTISE_ADDR and GRPC_PORT on {node}")
             }
-            Self::Slow => format!("check the network and the load on {node}"),
+            Self::Slow => format!(
+                "check the network and the load on {node}. If it is simply far away, give it a \
+                 ZONE of its own: a3 zone {node} NAME"
+            ),
             Self::HintsFull => {
                 format!("start the nodes that are down, or raise HINT_BYTES_MAX on {node}")
             }

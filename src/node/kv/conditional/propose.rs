@@ -95,10 +95,7 @@ impl ConditionalWrites {
             Ok(ticket) => ticket,
             Err(overloaded) => return Ok(*overloaded),
         };
-        let verdict = match ticket.wait_for_result().await {
-            Some(result) => result?,
-            None => unknown_verdict(&ring, &proposal.key, self.parts.me, PeerError::Lost),
-        };
+        let verdict = self.wait_for_verdict(&mut ticket, &ring, &proposal.key, deadline).await?;
 
         let is_read = proposal.condition == Condition::never();
         if is_read || !matches!(verdict, Verdict::ConditionFailed { .. }) {
@@ -133,6 +130,27 @@ impl ConditionalWrites {
             self.parts.spawn.spawn(Box::pin(task));
         }
         Ok(ticket)
+    }
+
+    /// Waits for the verdict of a queued operation.
+    pub(super) async fn wait_for_verdict(
+        &self,
+        ticket: &mut QueueTicket<'_>,
+        ring: &Ring,
+        key: &Key,
+        deadline: Instant,
+    ) -> ProposalResult {
+        let unknown = |error| Ok(unknown_verdict(ring, key, self.parts.me, error));
+        match ticket.wait_for_result().await {
+            // An unknown outcome without a failure would be blamed on a competing write.
+            Some(Ok(Verdict::Unknown { failed, .. }))
+                if failed.is_empty() && Instant::now() >= deadline =>
+            {
+                unknown(PeerError::TimedOut)
+            }
+            Some(result) => result,
+            None => unknown(PeerError::Lost),
+        }
     }
 
     /// Checks a failed condition against the key's latest record, and returns an updated rejection

@@ -172,14 +172,13 @@ impl ConditionalWrites {
 
         let mut verdicts = Vec::new();
         for mut ticket in tickets {
-            verdicts.push(match ticket.wait_for_result().await {
-                Some(Ok(verdict)) => verdict,
-                Some(Err(failure)) => Verdict::Unavailable {
+            verdicts.push(match self.wait_for_verdict(&mut ticket, &ring, &key, deadline).await {
+                Ok(verdict) => verdict,
+                Err(failure) => Verdict::Unavailable {
                     required: quorum_size(&ring, &key),
                     acked: Vec::new(),
                     failed: vec![(self.parts.me, ReplyError::Other(failure.kind.to_string()))],
                 },
-                None => unknown_verdict(&ring, &key, self.parts.me, PeerError::Lost),
             });
         }
         verdicts
