@@ -7,7 +7,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 /// Long enough that only a real hang exceeds it, even on a busy machine.
-pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(300);
+pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(600);
 /// The size of the port range that [`free_ports`] finds.
 pub(crate) const PORTS: u16 = 16;
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use a3_ports::Clock as _;
 use a3_timeline::Timeline;
+use a3_types::NodeNum;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep};
@@ -33,6 +34,8 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(300);
 /// How long to wait for the cluster to recover from earlier faults and deliver its pending hints.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// Long enough for a member that seemed slow or down to be seen as healthy again.
+const SETUP_RETRY_DELAY: Duration = Duration::from_secs(3);
 /// How many times to try a lesson command that fails because the cluster is unavailable.
 const COMMAND_ATTEMPTS_MAX: u32 = 5;
 /// How many distinct outputs are kept from a command's earlier attempts.
@@ -202,9 +205,32 @@ impl LessonRunner {
 
     /// Stops the workload, heals all faults, and reconfigures the cluster for the lessons.
     pub(in crate::cli) async fn set_up(&mut self) -> Result<(), CliError> {
-        for change in self.heal_and_plan_setup().await? {
-            self.run_until_available(&change.command()).await?;
-            self.wait_for_stable_ring().await?;
+        self.heal().await?;
+        self.abort_unneeded_join().await?;
+
+        // Plan again after each command. One that fails on a busy machine may still take effect,
+        // so repeating it could be wrong.
+        let mut failures = 0;
+        while let Some(change) = self.plan_setup().await?.first() {
+            if let Err(error) = self.run_until_available(&change.command()).await {
+                failures += 1;
+                if failures == COMMAND_ATTEMPTS_MAX {
+                    return Err(error);
+                }
+                sleep(SETUP_RETRY_DELAY).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Aborts the join of a node that would only have to leave again.
+    async fn abort_unneeded_join(&mut self) -> Result<(), CliError> {
+        let (_, ring) = self.nodes_and_ring().await?;
+
+        let is_joining = ring.moving.is_some_and(|moving| moving.change == "join");
+        if is_joining && ring.members.len() > NODE_COUNT.into() {
+            // If this comes too late, the node is removed like any other member.
+            self.shell.capture_for_parsing("a3 change --abort").await?;
         }
         Ok(())
     }
@@ -216,25 +242,49 @@ impl LessonRunner {
     pub(in crate::cli) async fn heal_and_plan_setup(
         &mut self,
     ) -> Result<Vec<SetupChange>, CliError> {
+        self.heal().await?;
+        self.plan_setup().await
+    }
+
+    async fn heal(&mut self) -> Result<(), CliError> {
         self.shell.forget_variables();
         // The workload's writes would distort the hint counts that lessons check.
         self.run_until_available("a3 dev load off").await?;
         self.run_until_available("a3 dev heal").await?;
+        Ok(())
+    }
 
+    /// Returns the changes that the cluster needs, once its membership has settled.
+    async fn plan_setup(&mut self) -> Result<Vec<SetupChange>, CliError> {
+        let started_at = Instant::now();
+        loop {
+            let (nodes, ring) = self.nodes_and_ring().await?;
+
+            // A running node that n1 does not list is about to join, or to exit.
+            let is_member = |row: &DevNodeRow| {
+                ring.members.iter().any(|member| member.node == NodeNum(row.node).into())
+            };
+            let is_settled = ring.moving.is_none()
+                && nodes.iter().filter(|row| row.pid.is_some()).all(is_member);
+
+            let timeout = if ring.moving.is_some() { CHANGE_TIMEOUT } else { RECOVERY_TIMEOUT };
+            if is_settled || started_at.elapsed() >= timeout {
+                let last_node = nodes.iter().map(|row| row.node).max().unwrap_or(0);
+                return setup::required_changes(&ring, last_node)
+                    .map_err(|reason| unsuitable_cluster(&reason));
+            }
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    async fn nodes_and_ring(&mut self) -> Result<(Vec<DevNodeRow>, RingBody), CliError> {
         // Check that n1 to n3 are still members first, because `a3 ring` needs n1 to respond.
         let nodes: Vec<DevNodeRow> = self.poll("a3 dev ls", Duration::ZERO, |_| true).await?;
         if let Some(row) = nodes.iter().find(|row| row.has_left && row.node <= NODE_COUNT) {
             return Err(unsuitable_cluster(&setup::missing_node_advice(row.node)));
         }
 
-        let ring = self.wait_for_stable_ring().await?;
-        let last_node = nodes.iter().map(|row| row.node).max().unwrap_or(0);
-        setup::required_changes(&ring, last_node).map_err(|reason| unsuitable_cluster(&reason))
-    }
-
-    /// Returns the ring once no topology change is in progress, or when the wait times out.
-    async fn wait_for_stable_ring(&mut self) -> Result<RingBody, CliError> {
-        self.poll("a3 ring", CHANGE_TIMEOUT, |ring: &RingBody| ring.moving.is_none()).await
+        Ok((nodes, self.poll("a3 ring", Duration::ZERO, |_| true).await?))
     }
 
     /// Reruns a command until its JSON output satisfies `is_done` or the timeout expires. Either
