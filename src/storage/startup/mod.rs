@@ -18,7 +18,7 @@ use rusqlite::{Connection, ErrorCode};
 use rustix::fs::{FlockOperation, fcntl_lock};
 
 use super::database::connection::{self, Role, SyncMode};
-use super::database::files::{is_non_empty, is_out_of_space, is_quota_exhausted, sync_directory};
+use super::database::files::{is_out_of_space, is_quota_exhausted, sync_directory};
 use super::database::open_error::OpenError;
 use super::database::schema::SCHEMA_VERSION;
 use super::engine::Engine;
@@ -92,7 +92,7 @@ pub(crate) fn open(
     }
 
     let io_error = |source| OpenError::Io { path: options.data_dir.clone(), source };
-    if !is_non_empty(&dir.wal_path()).map_err(io_error)? {
+    if !dir.has_valid_log() {
         start_log(&engine.conn, &dir.database_path(), options.durability)
             .map_err(|e| OpenError::sqlite(&dir.database_path(), &e))?;
     }

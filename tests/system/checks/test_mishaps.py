@@ -55,6 +55,7 @@ MISHAPS = {
     "move": Mishap(lambda node: (node / "a3.db").rename(node / "away.db"), "put the original files back"),
     "remove": Mishap(lambda node: (node / "a3.db").unlink(), "Start over"),
     "remove-log": Mishap(lambda node: (node / "a3.db-wal").unlink(missing_ok=True), "--accept-loss", loses_late_keys=True),
+    "overwrite-log": Mishap(lambda node: (node / "a3.db-wal").write_text("garbage\n"), "--accept-loss", loses_late_keys=True),
     "checkout": Mishap(check_out_older_files, "--accept-loss", loses_late_keys=True),
 }
 GATE = {"tables:3:kill", "analyze:3:stop", "move:1:stop", "move:3:kill", "remove-log:3:kill"}

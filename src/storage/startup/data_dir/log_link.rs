@@ -9,7 +9,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{self, Read as _};
+use std::io::{self, ErrorKind, Read as _};
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
@@ -17,15 +17,34 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use crate::database::connection::PAGE_BYTES;
 
+/// The first field of a log, apart from its lowest bit, which gives the byte order of checksums.
+const LOG_MAGIC: u32 = 0x377f_0682;
 const LOG_HEADER_BYTES: usize = 32;
 const FRAME_HEADER_BYTES: usize = 24;
 
-/// Returns a log's header, or `None` if it cannot be read. The header contains a random salt, so it
-/// identifies a log even after the directory has been copied.
+/// Returns a log's header, or `None` if it is unreadable or invalid. The header contains a random
+/// salt, so it identifies a log even after the directory has been copied.
 pub(super) fn read_header(log: &Path) -> Option<[u8; LOG_HEADER_BYTES]> {
+    try_read_header(log).ok()?
+}
+
+/// Returns `None` if the log is missing, or so damaged that SQLite would ignore it.
+///
+/// # Errors
+/// Fails if the log cannot be read, which does not mean that it is lost.
+pub(super) fn try_read_header(log: &Path) -> io::Result<Option<[u8; LOG_HEADER_BYTES]>> {
     let mut header = [0; LOG_HEADER_BYTES];
-    File::open(log).ok()?.read_exact(&mut header).ok()?;
-    Some(header)
+    match File::open(log).and_then(|mut file| file.read_exact(&mut header)) {
+        Err(e) if matches!(e.kind(), ErrorKind::NotFound | ErrorKind::UnexpectedEof) => {
+            return Ok(None);
+        }
+        result => result?,
+    }
+
+    let [magic, .., first_sum, second_sum] = header_fields::<8>(&header);
+    let is_valid =
+        magic & !1 == LOG_MAGIC && Checksum::of_header(&header).sums == [first_sum, second_sum];
+    Ok(is_valid.then_some(header))
 }
 
 /// Whether the database file durably contains every commit in `log`. A log without commits proves
@@ -61,9 +80,8 @@ pub(super) fn is_merged(log: &Path, database: &Path) -> io::Result<bool> {
 fn committed_pages(mut log: File) -> io::Result<BTreeMap<u32, u128>> {
     let mut header = [0; LOG_HEADER_BYTES];
     log.read_exact(&mut header)?;
-    let [magic, _version, _page_size, _sequence, salt @ ..] = header_fields::<6>(&header);
-    let mut checksum = Checksum { sums: [0, 0], is_big_endian: magic & 1 == 1 };
-    checksum.add(&header[..24]);
+    let [_magic, _version, _page_size, _sequence, salt @ ..] = header_fields::<6>(&header);
+    let mut checksum = Checksum::of_header(&header);
 
     let mut committed = BTreeMap::new();
     let mut uncommitted = Vec::new();
@@ -71,7 +89,7 @@ fn committed_pages(mut log: File) -> io::Result<BTreeMap<u32, u128>> {
     let mut frame = [0; FRAME_HEADER_BYTES + PAGE_BYTES as usize];
     loop {
         match log.read_exact(&mut frame) {
-            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => break,
+            Err(error) if error.kind() == ErrorKind::UnexpectedEof => break,
             result => result?,
         }
 
@@ -109,6 +127,13 @@ struct Checksum {
 }
 
 impl Checksum {
+    fn of_header(header: &[u8; LOG_HEADER_BYTES]) -> Self {
+        let [magic] = header_fields(header);
+        let mut checksum = Self { sums: [0, 0], is_big_endian: magic & 1 == 1 };
+        checksum.add(&header[..24]);
+        checksum
+    }
+
     fn add(&mut self, bytes: &[u8]) {
         let decode = if self.is_big_endian { u32::from_be_bytes } else { u32::from_le_bytes };
         let (words, _) = bytes.as_chunks();

@@ -78,8 +78,8 @@ pub(super) struct LastRun {
     /// log.
     #[serde(default)]
     pub(super) running: bool,
-    /// Whether the write-ahead log was non-empty when the database was last opened. Only a clean
-    /// shutdown empties the log, so finding it empty after a crash means that data was lost.
+    /// Whether the write-ahead log had a valid header when the database was last opened. Only a
+    /// clean shutdown empties the log, so finding no header after a crash means that data was lost.
     /// The first release does not write this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "logged")]
@@ -247,6 +247,10 @@ impl DataDir {
         self.active_dir().join(WAL_FILE)
     }
 
+    pub(super) fn has_valid_log(&self) -> bool {
+        log_link::read_header(&self.wal_path()).is_some()
+    }
+
     pub(crate) fn backup_path(&self) -> PathBuf {
         self.path.join(BACKUP_FILE)
     }
@@ -373,7 +377,7 @@ impl DataDir {
         let has_unrecorded_loss = self.has_unrecorded_loss();
         *self.last_run.lock() = LastRun {
             running: true,
-            had_wal_content: Some(is_non_empty(&self.wal_path())?),
+            had_wal_content: Some(self.has_valid_log()),
             schema_version: Some(schema),
             has_log_link: true,
             has_unrecorded_loss,

@@ -23,7 +23,7 @@ pub(super) const FIRST_SCHEMA_WITH_WAL_FLAG: u32 = 7;
 pub enum DatabaseProblem {
     #[error("the database file is missing or empty")]
     Missing,
-    #[error("its write-ahead log is missing after an unclean shutdown")]
+    #[error("its write-ahead log is missing after an unclean shutdown, or was overwritten")]
     LogLost,
     /// Older files were copied over the directory of a crashed node, as `git checkout` does.
     #[error("its write-ahead log belongs to a different run than the other files")]
@@ -103,7 +103,7 @@ fn is_log_lost(dir: &Path, last_run: &LastRun) -> io::Result<bool> {
     }
 
     Ok(match last_run.had_wal_content {
-        Some(true) => !is_non_empty(&log)?,
+        Some(true) => log_link::try_read_header(&log)?.is_none(),
         // An older release removed the `logged` field when it tried to open this database and
         // rejected the schema. SQLite checkpointed the log before deleting it, so no data was lost.
         None if last_run.schema_version >= Some(FIRST_SCHEMA_WITH_WAL_FLAG) => false,

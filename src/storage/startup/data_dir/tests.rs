@@ -160,6 +160,13 @@ fn replace(data_dir: DataDir, now_ms: u64) -> (DataDir, Identity) {
     (data_dir, successor)
 }
 
+fn log_written_by_sqlite() -> Vec<u8> {
+    let dir = tempfile::tempdir().unwrap();
+    let conn = rusqlite::Connection::open(dir.path().join(DATABASE_FILE)).unwrap();
+    conn.execute_batch("PRAGMA journal_mode = WAL; CREATE TABLE rows (key)").unwrap();
+    fs::read(dir.path().join(WAL_FILE)).unwrap()
+}
+
 /// Sets the directory up as a member of a larger cluster, with its database marked as open.
 fn member(data_dir: &DataDir) -> Identity {
     let identity = data_dir.start_next_generation(NodeNum(3), 0, &TestEntropy).unwrap();
@@ -167,7 +174,7 @@ fn member(data_dir: &DataDir) -> Identity {
     let member =
         Identity { cluster: Some(ClusterId(Uuid::from_u128(7))), known_addresses, ..identity };
     fs::write(data_dir.database_path(), "rows").unwrap();
-    fs::write(data_dir.wal_path(), "log").unwrap();
+    fs::write(data_dir.wal_path(), log_written_by_sqlite()).unwrap();
     data_dir.record_open(&member, 2).unwrap();
     member
 }
@@ -239,7 +246,7 @@ fn missing_log_is_not_damage_after_a_clean_shutdown() {
         member.instance
     );
 
-    fs::write(data_dir.wal_path(), "log").unwrap();
+    fs::write(data_dir.wal_path(), log_written_by_sqlite()).unwrap();
     data_dir.record_close(&member, false, None).unwrap();
     fs::remove_file(data_dir.wal_path()).unwrap();
     let new = data_dir.start_next_generation(NodeNum(3), 0, &TestEntropy).unwrap();
@@ -257,4 +264,31 @@ fn database_found_damaged_is_set_aside_at_the_next_start() {
     assert_ne!(new.instance, member.instance);
     assert_eq!(data_dir.last_run(), LastRun::default());
     assert_eq!(fs::read_to_string(dir.path().join("a3.db.damaged-9")).unwrap(), "rows");
+}
+
+#[test]
+fn unreadable_log_is_an_error_rather_than_a_loss() {
+    let dir = tempfile::tempdir().unwrap();
+    member(&DataDir::open(dir.path()).unwrap());
+
+    // Unlike a missing permission, a directory also stops root from reading.
+    for name in [WAL_FILE, WAL_LINK_FILE] {
+        fs::remove_file(dir.path().join(name)).unwrap();
+        fs::create_dir(dir.path().join(name)).unwrap();
+    }
+
+    let result = find_problem(dir.path());
+    assert!(matches!(result, Err(OpenError::Io { .. })), "{result:?}");
+}
+
+#[test]
+fn header_torn_by_a_full_disk_is_no_loss() {
+    let dir = tempfile::tempdir().unwrap();
+    let data_dir = DataDir::open(dir.path()).unwrap();
+    let member = member(&data_dir);
+
+    fs::write(data_dir.wal_path(), &log_written_by_sqlite()[..10]).unwrap();
+    data_dir.record_open(&member, 2).unwrap();
+
+    assert_eq!(find_problem(dir.path()).unwrap(), None);
 }

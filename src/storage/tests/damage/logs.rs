@@ -152,3 +152,37 @@ fn log_that_a_shell_leaves_after_a_clean_shutdown_is_no_problem() {
 
     assert_eq!(find_problem(dir.path()).unwrap(), None);
 }
+
+#[test]
+fn log_with_an_overwritten_header_is_lost() {
+    let overwrites: [fn(&mut Vec<u8>); 4] = [
+        |log| *log = b"garbage\n".to_vec(),
+        |log| log.fill(0),
+        |log| log[0] ^= 1,
+        |log| log[20] ^= 1,
+    ];
+
+    for (case, overwrite) in overwrites.iter().enumerate() {
+        let dir = tempfile::tempdir().unwrap();
+        crash_before_checkpoint(dir.path());
+        let log = dir.path().join("a3.db-wal");
+
+        let mut bytes = fs::read(&log).unwrap();
+        overwrite(&mut bytes);
+        fs::write(&log, bytes).unwrap();
+
+        assert_eq!(find_problem(dir.path()).unwrap(), Some(DatabaseProblem::LogLost), "{case}");
+    }
+}
+
+#[test]
+fn torn_header_of_an_unused_log_is_replaced_at_startup() {
+    let dir = tempfile::tempdir().unwrap();
+    let original = member(dir.path());
+    fs::write(dir.path().join("a3.db-wal"), [0x37, 0x7f]).unwrap();
+
+    let store = open(dir.path());
+
+    assert_eq!(store.identity().instance, original.instance);
+    assert_eq!(find_problem(dir.path()).unwrap(), None, "a crash now would lose nothing");
+}
