@@ -180,6 +180,10 @@ fn open_checked(
     }
 
     rewrite_wal(&dir.wal_path(), &path).map_err(io_error)?;
+    if let Err(error) = dir.renew_log_link() {
+        log::info!(%error, "cannot renew the hard link to the write-ahead log");
+    }
+
     let engine = match Engine::open(&path, options.node, options.durability, options.hint_bytes_max)
     {
         Err(OpenError::NewerSchema { found, .. })

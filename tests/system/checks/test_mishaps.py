@@ -218,6 +218,22 @@ def test_undo_after_rebuild(lab: Lab) -> None:
     assert values == LATE_KEYS
 
 
+def test_undo_rename(lab: Lab) -> None:
+    """A table that was renamed on running nodes can be renamed back after a refused start."""
+    lab.put(LATE_KEYS)
+    for node in lab.data_dirs():
+        run_sql("ALTER TABLE records RENAME TO mine")(node)
+    lab.kill()
+    assert not lab.start()
+    assert "Undo the change" in lab.output
+
+    for node in lab.data_dirs():
+        run_sql("ALTER TABLE mine RENAME TO records")(node)
+
+    assert lab.start(), lab.output
+    wait_until("every node serves every key", lambda: not lab.missing(KEYS + LATE_KEYS), 10)
+
+
 def test_stranded_by_release(lab: Lab, tmp_path: Path) -> None:
     """Release 0.6.0 sets all inspected databases aside. The runbook's export brings their keys into a new cluster."""
     lab.kill()

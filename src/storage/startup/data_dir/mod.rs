@@ -62,6 +62,7 @@ pub(crate) const LOCK_FILE: &str = "lock";
 const IDENTITY_FILE: &str = "identity";
 const WAL_FILE: &str = "a3.db-wal";
 const WAL_LINK_FILE: &str = "a3.db-wal.link";
+const NEW_WAL_LINK_FILE: &str = "a3.db-wal.link.new";
 const SHM_FILE: &str = "a3.db-shm";
 const SCRATCH_DIR: &str = "successor.tmp";
 const ACCEPT_LOSS_FILE: &str = "accept-loss";
@@ -397,6 +398,22 @@ impl DataDir {
                 Ok(())
             }
         }
+    }
+
+    /// Points the link at a log that was replaced with its copy. If this start fails, the link must
+    /// still show what `sqlite3` adds and merges later. A link to any other log is left alone.
+    pub(super) fn renew_log_link(&self) -> io::Result<()> {
+        let dir = self.active_dir();
+        let header = log_link::read_header(&self.wal_path());
+        if header.is_none() || header != log_link::read_header(&dir.join(WAL_LINK_FILE)) {
+            return Ok(());
+        }
+
+        self.remove(NEW_WAL_LINK_FILE)?;
+        fs::hard_link(self.wal_path(), dir.join(NEW_WAL_LINK_FILE))?;
+        fs::rename(dir.join(NEW_WAL_LINK_FILE), dir.join(WAL_LINK_FILE))?;
+        // If the log was rewritten in place, both names were the same file, and both still exist.
+        self.remove(NEW_WAL_LINK_FILE)
     }
 
     /// Records in the identity file that the database is closed. Unless it was fully

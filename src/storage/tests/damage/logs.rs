@@ -186,3 +186,15 @@ fn torn_header_of_an_unused_log_is_replaced_at_startup() {
     assert_eq!(store.identity().instance, original.instance);
     assert_eq!(find_problem(dir.path()).unwrap(), None, "a crash now would lose nothing");
 }
+
+#[test]
+fn log_that_is_merged_after_a_refused_start_is_not_lost() {
+    let dir = tempfile::tempdir().unwrap();
+    let original = crash_before_checkpoint(dir.path());
+    keep_log_on_close(&shell(dir.path(), "ALTER TABLE records RENAME COLUMN value TO other"));
+    assert!(open(dir.path()).database_problem().is_some());
+
+    shell(dir.path(), "ALTER TABLE records RENAME COLUMN other TO value");
+
+    assert_intact(dir.path(), &original);
+}
