@@ -281,3 +281,28 @@ def test_killed_while_healing(peers: str, tmp_path: Path) -> None:
             healing_seconds = healing_seconds or time.monotonic() - began
             cluster.settle()
             check(is_rebuilt(victim), f"n1 has all its keys after {kills} kills")
+
+
+def test_copy_of_waiting_successor(tmp_path: Path) -> None:
+    """A directory is copied while its successor waits for admission, and put back after the node has healed."""
+    with Cluster() as cluster:
+        victim, *others = cluster.nodes
+        assert all(victim.put(key, key, consistency="all", timeout="10s").ok for key in KEYS)
+        for node in cluster.nodes:
+            node.stop()
+        Path(victim.data, "a3.db").unlink()
+
+        victim.start()
+        wait_until("the successor waits", lambda: b"cannot be used" in victim.ask("GET", "/readyz?verbose").body, 30)
+        shutil.copytree(victim.data, tmp_path / "copy", ignore=shutil.ignore_patterns("successor.tmp"))
+        for node in others:
+            node.start()
+        cluster.wait_ready()
+        assert all(victim.put(key, key, consistency="all", timeout="10s").ok for key in LATE_KEYS)
+
+        victim.stop()
+        shutil.rmtree(victim.data)
+        shutil.copytree(tmp_path / "copy", victim.data)
+        victim.start().wait_ready()
+
+        assert all(victim.get(key, consistency="one", timeout="10s").body == key.encode() for key in KEYS + LATE_KEYS)

@@ -208,7 +208,8 @@ impl RollbackDetector {
 
         loop {
             // Skip the check on the first startup, when no member can have seen our disk mark yet.
-            if self.identity.generation > 1 {
+            // If one has seen it anyway, the directory is a copy from before that startup.
+            if self.identity.generation > 1 || self.rollback_evidence.lock().is_some() {
                 let reports = self.exchange_startup_reports(topology.as_deref());
                 let newest = self.newest_topology(topology.clone());
                 (topology, ()) = tokio::join!(biased; newest, reports);
@@ -310,6 +311,13 @@ impl RollbackDetector {
         let me = self.identity.node;
         if !can_restore_from_peers(&ring, me, &self.serving_members(topology).await) {
             return false;
+        }
+
+        // A scratch store would forget the renewal, so first take over the real directory.
+        if self.parts.store.database_problem().is_some() {
+            let is_admitted =
+                topology.member(me).is_some_and(|member| member.instance == self.identity.instance);
+            return is_admitted && self.parts.store.record_admission().await.is_ok();
         }
 
         // The rolled-back identity file may not list any peers, but we need one to rejoin.
