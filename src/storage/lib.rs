@@ -64,7 +64,8 @@ pub use database::open_error::OpenError;
 pub use engine::{BatchTime, Engine, Mutation, MutationOutcome, to_mutation};
 pub use startup::Options;
 pub use startup::data_dir::{
-    DatabaseProblem, accept_loss, find_problem, forget_cluster, pending_problem, read_identity,
+    DatabaseProblem, accept_loss, can_restore_log, find_problem, forget_cluster, pending_problem,
+    read_identity,
 };
 pub use store::SqliteStore;
 

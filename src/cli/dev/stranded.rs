@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use a3_storage::{DatabaseProblem, pending_problem, read_identity};
+use a3_storage::{DatabaseProblem, can_restore_log, pending_problem, read_identity};
 use a3_types::majority;
 
 use super::plan::{DevNodePlan, node_data_dir, quoted_path};
@@ -70,16 +70,16 @@ fn explain(dir: &Path, nodes: &[u16], waiting: &[WaitingNode]) -> String {
 
     lines.push("No file was moved or deleted. Do one of these, and start again:".to_owned());
     lines.push("  - Undo the change, or put the original files back.".to_owned());
-    let is_log_kept = |node: &WaitingNode| {
-        node.problem == DatabaseProblem::LogLost
-            && has_content(&node.data_dir.join("a3.db-wal.link"))
+    let is_log_kept = |node: &&WaitingNode| {
+        node.problem == DatabaseProblem::LogLost && can_restore_log(&node.data_dir)
     };
-    if waiting.iter().any(is_log_kept) {
-        lines.push(
-            "    If you deleted a3.db-wal and have not changed a3.db since: \
-             cp a3.db-wal.link a3.db-wal"
-                .to_owned(),
-        );
+    let nodes_with_log: Vec<_> = waiting.iter().filter(is_log_kept).collect();
+    if !nodes_with_log.is_empty() {
+        lines.push("    If you deleted a3.db-wal and have not changed a3.db since:".to_owned());
+    }
+    for node in nodes_with_log {
+        let log = quoted_path(&node.data_dir.join("a3.db-wal"));
+        lines.push(format!("      cp {log}.link {log}"));
     }
 
     let incomplete: Vec<String> = waiting
@@ -92,7 +92,7 @@ fn explain(dir: &Path, nodes: &[u16], waiting: &[WaitingNode]) -> String {
         lines.push(format!("      a3 recover --accept-loss {}", incomplete.join(" ")));
     }
 
-    lines.push("  - Start over with an empty --dir.".to_owned());
+    lines.push("  - Start over with a new --dir, and keep this one.".to_owned());
     let mut databases: Vec<PathBuf> =
         nodes.iter().map(|number| node_data_dir(dir, *number).join("a3.db")).collect();
     databases.retain(|database| has_content(database));

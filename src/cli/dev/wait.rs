@@ -67,7 +67,7 @@ impl WaitDeadline {
         output::print_note(&format!(
             "n{node} has lost its data. Once the previous n{node} has been down for {} s, the new \
              one will take its place and fetch its keys from the other nodes. That needs a \
-             majority of intact nodes; without one, put the data back or start over",
+             majority of intact nodes; without one, put the data back or start over in a new --dir",
             DEAD_MEMBER_TIMEOUT.as_secs()
         ));
     }

@@ -20,8 +20,9 @@ pub enum BootstrapConflict {
     /// Another instance has replaced the one in this data directory.
     #[error(
         "cluster {cluster} has {node} as instance {listed} at {there}, but this data directory \
-         belongs to instance {mine}; start {node} with the data directory of instance {listed}, \
-         or with an empty one if that is lost"
+         belongs to instance {mine}; start {node} with the data directory of instance {listed}. \
+         If that is lost, move this directory aside and start again. Keep it, because it may hold \
+         the only copies of some keys. To restore them: a3 export --backup a3.db | a3 import -"
     )]
     Replaced {
         cluster: ClusterId,
@@ -67,12 +68,13 @@ pub enum BootstrapConflict {
     /// A peer belongs to a different cluster than this data directory.
     #[error(
         "this data directory belongs to cluster {mine}, but {there} belongs to cluster {theirs}; \
-         check SEEDS and DATA_DIR. To join that cluster, this node needs an empty data directory"
+         check SEEDS and DATA_DIR. To join that cluster, this node needs an empty data directory. \
+         Move this one aside to keep its keys, which you can read with a3 export --backup"
     )]
     Foreign { mine: ClusterId, theirs: ClusterId, there: String },
     #[error(
         "this data directory belongs to cluster {cluster}, but its database is missing; put the \
-         database back, together with any a3.db-wal, or start over with an empty directory"
+         database back, together with any a3.db-wal, or move the directory aside to start over"
     )]
     DatabaseLost { cluster: ClusterId },
     /// The cluster needs more nodes, but no seeds are configured.

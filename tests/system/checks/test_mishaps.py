@@ -73,11 +73,11 @@ class Lab:
     def data_dirs(self) -> list[Path]:
         return [self.directory / f"node{number}" for number in (1, 2, 3)]
 
-    def start(self) -> bool:
+    def start(self, executable: str | None = None) -> bool:
         """Returns whether the cluster became ready."""
         log = self.directory.with_suffix(".log")
         log.unlink(missing_ok=True)
-        process = spawn([program(), "dev", "--dir", str(self.directory), "--base-port", str(self.port)], log)
+        process = spawn([executable or program(), "dev", "--dir", str(self.directory), "--base-port", str(self.port)], log)
         self.cluster = DevCluster(program(), self.directory, self.port, process)
 
         wait_until("a3 dev is ready or has exited", lambda: process.poll() is not None or "ready in" in log.read_text(), 90)
@@ -234,6 +234,26 @@ def test_undo_rename(lab: Lab) -> None:
     wait_until("every node serves every key", lambda: not lab.missing(KEYS + LATE_KEYS), 10)
 
 
+@pytest.mark.parametrize("last_run", ["current", "0.6.0"])
+def test_copy_link_back(lab: Lab, tmp_path: Path, last_run: str) -> None:
+    """After the logs were deleted, copying their links back is advised only if that keeps every key."""
+    lab.kill()
+    assert lab.start(None if last_run == "current" else Release(last_run, tmp_path).program), lab.output
+    with checkpoints_blocked(lab.data_dirs() if last_run == "current" else []):
+        lab.put(LATE_KEYS)
+        lab.kill()
+    for node in lab.data_dirs():
+        MISHAPS["remove-log"].act(node)
+
+    assert not lab.start()
+    is_advised = ".link" in lab.output
+    assert is_advised == (last_run == "current"), lab.output
+    lab.run_advised_commands(lab.output, "cp " if is_advised else "a3 recover")
+
+    assert lab.start(), lab.output
+    wait_until("every node serves every key", lambda: not lab.missing(KEYS + LATE_KEYS if is_advised else KEYS), 10)
+
+
 def test_stranded_by_release(lab: Lab, tmp_path: Path) -> None:
     """Release 0.6.0 sets all inspected databases aside. The runbook's export brings their keys into a new cluster."""
     lab.kill()
@@ -306,3 +326,39 @@ def test_copy_of_waiting_successor(tmp_path: Path) -> None:
         victim.start().wait_ready()
 
         assert all(victim.get(key, consistency="one", timeout="10s").body == key.encode() for key in KEYS + LATE_KEYS)
+
+
+def test_only_copies_moved_back() -> None:
+    """Two of five databases are moved back after their nodes were replaced. The advice keeps the keys that only they hold."""
+    keys = [f"key-{number}" for number in range(100)]
+    with Cluster(count=5, REQUEST_TIMEOUT="10s") as cluster:
+        victims = cluster.nodes[:2]
+        survivor = cluster.nodes[-1]
+        assert all(survivor.put(key, key, consistency="all").ok for key in keys)
+        for node in victims:
+            node.stop()
+            MISHAPS["move"].act(Path(node.data))
+        for node in victims:
+            node.start()
+        wait_until("both are being rebuilt", lambda: all("was moved aside" in node.tail(1000) for node in victims), 60)
+
+        for node in cluster.nodes:
+            node.stop()
+        for node in victims:
+            move_back([Path(node.data)])
+            assert node.start().exit_code(60) == 78
+            assert "move this directory aside" in node.tail(), node.tail()
+            assert "a3 export --backup a3.db | a3 import -" in node.tail(), node.tail()
+            Path(node.data).rename(f"{node.data}.aside")
+        for node in cluster.nodes:
+            node.start()
+
+        # Some slots have now lost both replicas.
+        wait_until("a recovery is advised", lambda: all("recover.md" in node.tail(5) for node in victims), 300, every=1)
+        note(run(program(), "recover", "--yes", "--host", survivor.url))
+        cluster.wait_ready(300)
+        for node in victims:
+            restore = '"$0" export --backup a3.db | "$0" import - --host "$1"'
+            run("bash", "-o", "pipefail", "-c", restore, program(), survivor.url, cwd=f"{node.data}.aside")
+
+        assert [key for key in keys if survivor.get(key).body != key.encode()] == []

@@ -79,7 +79,8 @@ impl Recover {
             self.output.show(&response, |RecoveredBody { epoch, members }| {
                 format!(
                     "epoch {epoch}: the cluster continues with {}. To add members, start new \
-                     nodes with empty data directories.",
+                     nodes with empty data directories. Keep the old ones, whose keys you can \
+                     read with a3 export --backup.",
                     members.join(", ")
                 )
             })

@@ -319,7 +319,7 @@ fn rejoin_advice(database_problem: Option<&str>) -> String {
     format!(
         "Its database cannot be used ({problem}), and a rebuild needs a majority of intact \
          members. If there is none, stop all nodes and put the original files back; nothing has \
-         been moved. Or continue with the intact members (a3 recover --host MEMBER), or start \
-         over with empty data directories. a3 export --backup reads the keys of an old database"
+         been moved. Or continue with the intact members (a3 recover --host MEMBER), or move the \
+         data directories aside to start over. a3 export --backup reads the keys of an old database"
     )
 }

@@ -47,7 +47,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::database::files::{is_non_empty, sync_directory};
 use crate::{OpenError, disk_space};
-pub use problem::{DatabaseProblem, accept_loss, find_problem};
+pub use problem::{DatabaseProblem, accept_loss, can_restore_log, find_problem};
 use succession::Successor;
 pub use succession::pending_problem;
 
@@ -275,7 +275,7 @@ impl DataDir {
         let io_error = |source| OpenError::Io { path: path.clone(), source };
         if self.path.join(RESTORE_MARKER_FILE).try_exists().map_err(io_error)? {
             let reason = "a restore into this directory did not finish; run a3 restore again, or \
-                          empty the directory";
+                          move the directory aside";
             return Err(OpenError::Identity { path, reason: reason.to_owned() });
         }
         remove_temp_copy(&self.backup_path());

@@ -63,6 +63,13 @@ pub fn find_problem(dir: &Path) -> Result<Option<DatabaseProblem>, OpenError> {
     find(dir, &file).map_err(|source| OpenError::Io { path, source })
 }
 
+/// Whether the link still holds the last run's log, so that copying it back loses nothing. After a
+/// run of an older release, the link is stale.
+pub fn can_restore_log(dir: &Path) -> bool {
+    let Ok(Some(file)) = IdentityFile::read(dir) else { return false };
+    file.last_run.has_log_link && log_link::read_header(&dir.join(WAL_LINK_FILE)).is_some()
+}
+
 /// Allows the node to start once with a database that may lack acknowledged writes.
 ///
 /// # Errors
