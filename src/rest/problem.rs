@@ -7,6 +7,9 @@ use super::states::WriteOutcome;
 /// that lack the majority check simply ignore the header.
 pub const A3_MAJORITY: &str = "a3-majority";
 
+/// The words with which an import's `read_as` reports that row labels may have been left out.
+pub(crate) const LABEL_COLUMN: &str = "the unnamed first column";
+
 documents! {
 
 /// An error response in the RFC 9457 problem details format.

@@ -164,6 +164,7 @@ fn import_says_what_is_missing_and_how_to_go_on() {
         ("id,name,email\n7,Ada,a@b\n", 1, "--key-column id "),
         (r#"{"city":"Fes"}"#, 1, "jq -c 'to_entries[]' FILE | a3 import"),
         (etcd, 1, "the file is incomplete: etcd returned only some of its keys"),
+        (",key,value\nAda,a,1\n", 0, "the unnamed first column is ignored"),
         ("", 0, "warning: the input has no records"),
         ("key,value\n", 0, "warning: the input has no records"),
     ] {
@@ -172,6 +173,16 @@ fn import_says_what_is_missing_and_how_to_go_on() {
         assert_eq!(found, code, "{file}: {found}, {stderr}");
         assert!((stdout + &stderr).contains(wanted), "{file}: {found}, {stderr}");
     }
+}
+
+#[test]
+fn import_keeps_the_dates_that_label_a_table() {
+    let terminal = Terminal::start();
+    std::fs::write(terminal.dir.path().join("file"), ",id,total\n2026-05-03,7,12\n").unwrap();
+
+    terminal.run_ok("a3 import file --key-column id");
+
+    assert_eq!(terminal.run_ok("a3 get 7"), r#"{"index":"2026-05-03","id":"7","total":"12"}"#);
 }
 
 #[test]

@@ -35,7 +35,7 @@ use crate::cli::client::{
 };
 use crate::cli::output::transfer::TransferProgressLine;
 use crate::cli::output::{self, Output, from_json};
-use crate::rest::problem::{ImportBody, LinePreview, LineProblem, ProblemBody};
+use crate::rest::problem::{ImportBody, LABEL_COLUMN, LinePreview, LineProblem, ProblemBody};
 
 const READ_BUFFER_BYTES: usize = 64 * 1024;
 /// How long the upload may stall on an open connection before the command fails.
@@ -128,8 +128,9 @@ impl Import {
     }
 
     fn print_result(&self, result: &ImportBody) -> Result<(), CliError> {
-        // Keep stderr quiet when an unattended import succeeds.
-        let is_verbose = self.dry_run || result.refused > 0 || io::stderr().is_terminal();
+        // Keep stderr quiet when an unattended import has stored everything.
+        let may_be_incomplete = result.refused > 0 || result.read_as.contains(LABEL_COLUMN);
+        let is_verbose = self.dry_run || may_be_incomplete || io::stderr().is_terminal();
         if is_verbose && !matches!(result.read_as.as_str(), "" | NATIVE_FORMAT) {
             eprintln!("read as {}", result.read_as);
         }

@@ -9,12 +9,10 @@ use super::csv::{CsvLayout, CsvRowReader};
 use super::encoding::TextDecoder;
 use super::json_values::JsonRecordReader;
 use super::key_columns::{KeyColumns, ROW_BYTES_MAX, SeenKeys};
-use super::line::NumberedLine;
+use super::line::{DETECTION_BYTES_MAX, NumberedLine};
 use super::ndjson::NdjsonLineReader;
 use crate::http::problem::{Code, Problem};
 
-/// How much of the body to buffer, at most, before deciding on its format.
-const DETECTION_BYTES_MAX: usize = 64 * 1024;
 /// How many times format detection may be retried as soon as a new line arrives. Without these
 /// early retries, a client that sends one line at a time could stall while we wait for more input.
 const EAGER_DETECTIONS_MAX: usize = 64;

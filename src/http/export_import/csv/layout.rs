@@ -9,10 +9,13 @@ use std::collections::BTreeSet;
 use a3_types::text::pluralize;
 use csv_core::ReaderBuilder;
 
+use super::labels::{self, LABEL_FIELD, can_keep_labels, label_columns};
 use super::quotes::QuoteState;
 use super::{CELLS_MAX, count_line_breaks};
 use crate::http::export_import::key_columns::{KeyColumns, normalize_column_name};
+use crate::http::export_import::line::DETECTION_BYTES_MAX;
 use crate::http::problem::{BadParameter, Problem};
+use crate::rest::problem::LABEL_COLUMN;
 
 /// The column names that an import understands.
 const COLUMNS: [&str; 11] = [
@@ -53,6 +56,8 @@ pub(in crate::http::export_import) struct CsvLayout {
     /// The columns that form the key, if whole rows are stored as JSON objects. In that mode,
     /// columns may have any name.
     pub(super) key_columns: Option<KeyColumns>,
+    /// Whether the first column has no name, and its labels become the field [`LABEL_FIELD`].
+    pub(super) keeps_labels: bool,
     /// The number of lines up to and including the header.
     pub(super) header_lines: u64,
     /// The byte offset of the first record, just after the header.
@@ -68,6 +73,23 @@ impl CsvLayout {
         start: &[u8],
         at_eof: bool,
         key_columns: Option<&KeyColumns>,
+    ) -> Result<Option<Self>, Problem> {
+        let result = Self::find_header(start, at_eof, key_columns, false);
+
+        // The row labels can be the key. Try that last, because a title may look like their header.
+        let may_need_input = result == Ok(None) && start.len() < DETECTION_BYTES_MAX;
+        if key_columns.is_none() || may_need_input || matches!(result, Ok(Some(_))) {
+            return result;
+        }
+        Self::find_header(start, at_eof, key_columns, true).or(result)
+    }
+
+    /// With `names_labels`, an unnamed first column is treated as if it were named [`LABEL_FIELD`].
+    fn find_header(
+        start: &[u8],
+        at_eof: bool,
+        key_columns: Option<&KeyColumns>,
+        names_labels: bool,
     ) -> Result<Option<Self>, Problem> {
         let mut next_line_start = 0;
         let mut explicit_separator = None;
@@ -91,7 +113,7 @@ impl CsvLayout {
             let separators = explicit_separator
                 .as_ref()
                 .map_or(SEPARATORS, |explicit_separator| &explicit_separator[..]);
-            let header = parse_header(rest, at_eof, separators, key_columns);
+            let header = parse_header(rest, at_eof, separators, key_columns, names_labels);
             let Some(Header { row, separator, cells }) = header else {
                 if separators.iter().any(|&separator| first_row(rest, at_eof, separator).is_none())
                 {
@@ -118,6 +140,7 @@ impl CsvLayout {
                 separator,
                 has_space_after_separator,
                 columns,
+                keeps_labels: key_columns.is_some() && can_keep_labels(&cells),
                 key_columns,
                 header_lines: line_number + count_line_breaks(None, row.trim_ascii_end()),
                 header_bytes: line_start + row.len(),
@@ -135,8 +158,13 @@ impl CsvLayout {
             separator => format!("\"{}\"", char::from(separator)),
         };
         let columns = pluralize(self.columns.iter().flatten().count(), "column");
-        let has_labels = self.columns.first().is_some_and(Option::is_none);
-        let labels = if has_labels { "; the unnamed first column is ignored" } else { "" };
+        let labels = if self.keeps_labels {
+            format!("; {LABEL_COLUMN} is kept as \"{LABEL_FIELD}\", except for whole numbers")
+        } else if self.columns.first().is_some_and(Option::is_none) {
+            format!("; {LABEL_COLUMN} is ignored")
+        } else {
+            String::new()
+        };
         format!("CSV, {separator}, {encoding}, {columns}{labels}")
     }
 }
@@ -153,10 +181,15 @@ fn parse_header<'a>(
     at_eof: bool,
     separators: &[u8],
     key_columns: Option<&KeyColumns>,
+    names_labels: bool,
 ) -> Option<Header<'a>> {
     separators.iter().find_map(|&separator| {
         let row = first_row(text, at_eof, separator)?;
-        let cells = split_cells(row, separator);
+        let mut cells = split_cells(row, separator);
+        if names_labels && can_keep_labels(&cells) {
+            LABEL_FIELD.clone_into(&mut cells[0]);
+        }
+
         let is_header = match key_columns {
             Some(key_columns) => key_columns.missing_from(&cells).is_none(),
             None => cells.iter().any(|cell| is_key_column(cell)),
@@ -296,13 +329,22 @@ fn missing_header_error(lines: &[(u64, &[u8])], key_columns: Option<&KeyColumns>
         ));
     }
 
-    // Users will paste the suggested option into a shell, so only suggest a shell-safe name.
-    let first_column = cells.get(label_columns(&cells));
-    let name = first_column.filter(|cell| is_shell_safe(cell)).map_or("NAME", String::as_str);
+    let name = suggested_key_column(&cells, &next_row);
     bad_header(format!(
         "column not found; {actual}. If these are the names of the columns, choose the key with \
          --key-column {name} (REST: ?key_column={name}). Otherwise add the first line key,value"
     ))
+}
+
+fn suggested_key_column<'a>(header: &'a [String], first_row: &[String]) -> &'a str {
+    let label = first_row.first().map_or("", String::as_str);
+    if can_keep_labels(header) && labels::is_data(label.as_bytes()) {
+        return LABEL_FIELD;
+    }
+
+    // Users will paste the suggested option into a shell, so only suggest a shell-safe name.
+    let first_column = header.get(label_columns(header));
+    first_column.filter(|cell| is_shell_safe(cell)).map_or("NAME", String::as_str)
 }
 
 /// Splits a line at whichever separator yields the most cells.
@@ -322,11 +364,6 @@ fn is_group_heading(row: &[String], next_row: &[String]) -> bool {
     let used_columns =
         (label_columns(row)..next_row.len()).filter(|&i| has_text(row, i) || has_text(next_row, i));
     names.len() < used_columns.count()
-}
-
-/// Returns how many columns hold row labels: one if the first column has no name.
-fn label_columns(header: &[String]) -> usize {
-    usize::from(header.first().is_some_and(|name| name.trim().is_empty()))
 }
 
 fn is_shell_safe(name: &str) -> bool {

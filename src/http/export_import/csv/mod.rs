@@ -8,6 +8,7 @@
 //! different value would be stored under that version. A row with an unclosed quote is also
 //! rejected, because its value would swallow the rest of the body.
 
+mod labels;
 mod layout;
 mod quotes;
 mod width;
@@ -20,6 +21,7 @@ use csv_core::{ReadRecordResult, Reader, ReaderBuilder};
 use serde_json::json;
 
 use a3_types::text::pluralize;
+use labels::LABEL_FIELD;
 pub(super) use layout::CsvLayout;
 use layout::TWO_ROW_HEADER_ADVICE;
 
@@ -295,6 +297,11 @@ impl CsvRowReader {
     /// Formats a row of an arbitrary table as a JSON object, preserving the column order.
     fn row_to_json(&self, row: CsvRow) -> Result<String, LineError> {
         let mut pairs = Vec::new();
+        let label = self.cell(row, 0);
+        if self.layout.keeps_labels && labels::is_data(label) {
+            pairs.push(format!("{}:{}", json!(LABEL_FIELD), json!(String::from_utf8_lossy(label))));
+        }
+
         for index in 0..self.layout.columns.len() {
             if let Some((column, text)) = self.column_name_and_text(row, index)? {
                 pairs.push(format!("{}:{}", json!(column), json!(text)));

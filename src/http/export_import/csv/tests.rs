@@ -236,8 +236,12 @@ fn quote_escaped_with_a_backslash_is_rejected_but_other_backslashes_are_not() {
 /// Returns the line number and value of each row in a table whose key column is `id`. The layout
 /// must not depend on how much of the body has arrived.
 fn table_rows(body: &str) -> Vec<(u64, String)> {
+    rows_with_key(body, "id")
+}
+
+fn rows_with_key(body: &str, key_column: &str) -> Vec<(u64, String)> {
     let body = Bytes::copy_from_slice(body.as_bytes());
-    let key_columns = KEY_COLUMNS.read(b"id").unwrap();
+    let key_columns = KEY_COLUMNS.read(key_column.as_bytes()).unwrap();
     let layout = CsvLayout::detect(&body, true, Some(&key_columns)).unwrap().unwrap();
     for length in 0..body.len() {
         let early = CsvLayout::detect(&body[..length], false, Some(&key_columns)).unwrap();
@@ -250,7 +254,7 @@ fn table_rows(body: &str) -> Vec<(u64, String)> {
 }
 
 #[test]
-fn row_labels_of_pandas_and_r_are_ignored() {
+fn row_numbers_of_pandas_and_r_are_ignored() {
     let pandas = ",id,name\n0,7,Ada\n";
     assert_eq!(table_rows(pandas), [(2, r#"{"id":"7","name":"Ada"}"#.to_owned())]);
 
@@ -259,6 +263,25 @@ fn row_labels_of_pandas_and_r_are_ignored() {
 
     let r = b"\"\",\"key\",\"value\"\n\"1\",\"a\",5\n";
     assert_eq!(parse_rows(r, 1, 1000), Ok(vec![(2, cells(["a", "5", "-"]))]));
+}
+
+#[test]
+fn table_keeps_row_labels_that_are_data() {
+    for (body, key_column, expected) in [
+        (",id\n2026-05-03,7\n", "id", r#"{"index":"2026-05-03","id":"7"}"#),
+        (",id\n,7\n", "id", r#"{"id":"7"}"#),
+        (",id\n1e+05,7\n", "id", r#"{"id":"7"}"#),
+        (",id,Index\nAda,7,8\n", "id", r#"{"id":"7","Index":"8"}"#),
+        ("\"\",\"age\"\n\"Ada\",36\n", "index", r#"{"index":"Ada","age":"36"}"#),
+        (",age\n0,36\n", "index,age", r#"{"index":"0","age":"36"}"#),
+        (",Title\nindex,age\n1,36\n", "index", r#"{"index":"1","age":"36"}"#),
+    ] {
+        let values = Vec::from_iter(rows_with_key(body, key_column).into_iter().map(|row| row.1));
+        assert_eq!(values, [expected], "{body}");
+    }
+
+    let problem = CsvLayout::detect(b",age,city\nAda,36,Fes\n", true, None).unwrap_err();
+    assert!(problem.detail().contains("--key-column index "), "{}", problem.detail());
 }
 
 #[test]
