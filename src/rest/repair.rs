@@ -122,13 +122,13 @@ struct OperationBody {
     total: Option<u64>,
     /// The number of records that differ.
     differing: u64,
-    /// The number of records sent to peers.
+    /// The number of records sent to peers, including the damaged rows that peers restored.
     sent: u64,
     /// The number of records received from peers.
     received: u64,
     /// The number of bytes transferred, including both the records and the version lists that the
-    /// replicas compare. In a dry run, record sizes are estimated from this node's mean record
-    /// size.
+    /// replicas compare. In a dry run and for restored rows, record sizes are estimated from this
+    /// node's mean record size.
     bytes: u64,
     /// The average number of Merkle tree leaves compared per second.
     per_second: f64,

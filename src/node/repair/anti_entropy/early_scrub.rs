@@ -90,15 +90,25 @@ impl AntiEntropy {
     pub(crate) async fn scrub_members(&self, progress: &OperationProgress) {
         let Some(ring) = self.parts.routing.ring() else { return };
         let scrub = |node: NodeNum| async move {
+            let mut restored = 0;
             if node == self.parts.me {
-                let restored = self.search_and_restore().await;
-                progress.add_differences(restored);
+                restored = self.search_and_restore().await;
                 progress.add_received(restored);
             } else if self.parts.health.is_reachable(node) {
-                progress.add_differences(self.scrub_peer(node).await);
+                restored = self.scrub_peer(node).await;
+                progress.add_sent(restored);
             }
+
+            progress.add_differences(restored);
+            // A peer reports only how many rows it restored.
+            progress.add_bytes(restored * self.mean_record_bytes());
         };
         join_all(ring.topology().members.iter().map(|member| scrub(member.node))).await;
+    }
+
+    pub(super) fn mean_record_bytes(&self) -> u64 {
+        let totals = self.parts.store.totals();
+        totals.bytes / (totals.keys + totals.tombstones).max(1)
     }
 
     /// Asks a peer for a deep comparison with itself, and returns how many rows it restored.

@@ -414,9 +414,7 @@ impl Round<'_> {
         self.task.progress.add_differences(count);
 
         // A dry run does not read the records, so it has to estimate their size.
-        let totals = self.anti_entropy.parts.store.totals();
-        let mean_record_bytes = totals.bytes / (totals.keys + totals.tombstones).max(1);
-        self.task.progress.add_bytes(count * mean_record_bytes);
+        self.task.progress.add_bytes(count * self.anti_entropy.mean_record_bytes());
 
         for key in keys {
             self.differing_key_bytes += key.as_bytes().len();

@@ -83,9 +83,11 @@ async fn early_scrub_waits_until_another_replica_is_serving() {
 async fn manual_repair_restores_unnoticed_damage_on_any_member() {
     for node in [ONE, OTHER] {
         let pair = pair_with_damage_on(&[node]);
+        let progress = OperationProgress::default();
 
-        pair.drivers[&ONE].scrub_members(&OperationProgress::default()).await;
+        pair.drivers[&ONE].scrub_members(&progress).await;
 
+        assert_eq!(progress.sent_and_received(), if node == ONE { (0, 1) } else { (1, 0) });
         assert_eq!(pair.damaged_rows(), [0, 0]);
         assert!(pair.record(node, "k").is_some());
     }
