@@ -1,5 +1,6 @@
 //! The store's metrics, and helpers for counting and logging damaged data.
 
+use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::sync::{Arc, OnceLock};
 
@@ -8,6 +9,10 @@ use a3_ports::{StoreError, log};
 use a3_types::{Key, Slot, SlotSet, Version};
 use parking_lot::Mutex;
 use rusqlite::ErrorCode;
+use xxhash_rust::xxh3::xxh3_64;
+
+/// How many distinct damaged keys are counted, which limits the memory for their hashes.
+const DAMAGED_KEYS_MAX: usize = 100_000;
 
 metrics::table! {
     STORE_COMMIT_SECONDS: Histogram = "a3_store_commit_duration_seconds",
@@ -26,7 +31,9 @@ metrics::table! {
     STORE_REJECTED_REPAIRS: Counter = "a3_store_prefix_rejected_repairs_total",
         "Repair writes rejected because of PREFIX_DISK_MAX.";
     pub(crate) STORE_DAMAGED: Counter = "a3_store_damaged_rows_total",
-        "Rows that failed their checksum.";
+        "Reads of rows that failed their checksum.";
+    STORE_DAMAGED_KEYS: Counter = "a3_store_damaged_keys_total",
+        "Distinct keys whose rows were found damaged, up to 100,000.";
     STORE_CONFLICTS: Counter = "a3_store_version_conflicts_total",
         "Records found to have the same version but different contents. This should always be 0.";
     HINTS_STORED: Counter = "a3_hints_stored_total",
@@ -46,6 +53,8 @@ pub(crate) struct Metrics {
     pub(crate) hints_stored: Counter,
     pub(crate) hints_dropped: Counter,
     damaged_rows: Counter,
+    damaged_keys: Counter,
+    damaged_key_hashes: Arc<Mutex<BTreeSet<u64>>>,
     conflicts: Counter,
     /// SQLite's error message for the first damaged page.
     page_error: Arc<OnceLock<String>>,
@@ -66,6 +75,8 @@ impl Metrics {
             hints_stored: metrics::counter(HINTS_STORED, &[]),
             hints_dropped: metrics::counter(HINTS_DROPPED, &[]),
             damaged_rows: metrics::counter(STORE_DAMAGED, &[]),
+            damaged_keys: metrics::counter(STORE_DAMAGED_KEYS, &[]),
+            damaged_key_hashes: Arc::default(),
             conflicts: metrics::counter(STORE_CONFLICTS, &[]),
             page_error: Arc::default(),
             suspect_slots: Arc::default(),
@@ -82,8 +93,23 @@ impl Metrics {
         std::mem::take(&mut self.suspect_slots.lock())
     }
 
+    /// Like [`Self::report_damaged_row`], for a row whose key only the scrub can find.
+    pub(crate) fn report_damage_before(&self, slot: Slot, position: &dyn Display) {
+        self.log_failed_read(slot, position, &"the preceding row is damaged");
+        self.suspect_slots.lock().insert(slot);
+    }
+
     /// Counts and logs a damaged row.
     pub(crate) fn log_damaged_row(&self, slot: Slot, key: &dyn Display, what: &dyn Display) {
+        self.log_failed_read(slot, key, what);
+
+        let mut hashes = self.damaged_key_hashes.lock();
+        if hashes.len() < DAMAGED_KEYS_MAX && hashes.insert(xxh3_64(key.to_string().as_bytes())) {
+            self.damaged_keys.increment(1);
+        }
+    }
+
+    fn log_failed_read(&self, slot: Slot, key: &dyn Display, what: &dyn Display) {
         self.damaged_rows.increment(1);
         log::error!(%slot, %key, %what, "a stored row is damaged and will not be used");
     }

@@ -94,7 +94,9 @@ fn parse_report(ready: &RestResponse, metrics: &RestResponse) -> NodeReport {
         disk_used_bytes: metric("a3_store_file_bytes")
             .map(|file| file + metric("a3_store_wal_bytes").unwrap_or(0.0)),
         disk_free_bytes: metric("a3_store_disk_free_bytes"),
-        damaged_rows: metric("a3_store_damaged_rows_total"),
+        // Releases up to 0.7.0 count only the reads of damaged rows.
+        damaged_rows: metric("a3_store_damaged_keys_total")
+            .or_else(|| metric("a3_store_damaged_rows_total")),
         rejected_repairs: metric("a3_store_prefix_rejected_repairs_total"),
     }
 }

@@ -215,7 +215,9 @@ codes! {
         "This is a bug in the node. Search its log for the request ID.";
     StoreDamaged = "store-damaged", INTERNAL_SERVER_ERROR, true, "The stored data is damaged",
         "This node's database contains a damaged page or row, so it cannot be backed up. Start a \
-         repair (POST /repair, or GET /cluster/convergence?deep=true), then try again.";
+         repair (POST /repair, or GET /cluster/convergence?deep=true), then try again. A repair \
+         keeps a row that no replica can restore. To have such rows deleted, save what you need \
+         from them, restart the node, and wait for its scrub.";
     Overloaded = "overloaded", SERVICE_UNAVAILABLE, true, "Too many requests",
         "The node or its replicas are overloaded. Try again later.";
     Unavailable = "unavailable", SERVICE_UNAVAILABLE, true, "Not enough replicas",

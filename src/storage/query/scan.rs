@@ -264,11 +264,7 @@ impl<'a> ScanMerge<'a> {
             && let Some(position) = next_position
             && !slot_walk::is_previous_row_intact(self.conn, self.seed, *slot, position)?
         {
-            self.metrics.report_damaged_row(
-                *slot,
-                &position.escape_ascii(),
-                &"the preceding row is damaged",
-            );
+            self.metrics.report_damage_before(*slot, &position.escape_ascii());
             self.uncertain_slots.insert(*slot);
         }
         self.push_head(index)

@@ -75,6 +75,34 @@ def test_repair() -> None:
         wait_until("the hashes agree", lambda: first.ask("GET", "/cluster/convergence").json()["status"] == "equal", 30)
 
 
+def test_summary() -> None:
+    """A repair counts a row that another member has restored."""
+    with filled_cluster(rf=3) as cluster:
+        first, second, _ = cluster.nodes
+        damage(second, DELETE, KEYS[0])
+        summary = a3(first, "repair", "--wait")
+        check("1 sent, 0 received" in summary and ", 0 B moved" not in summary, summary)
+
+
+def test_inserted_row() -> None:
+    """A row that was inserted into the wrong slot is reported once, and the advice for the failed backup works."""
+    with filled_cluster() as cluster:
+        node = cluster.nodes[0]
+        columns = [str(name) for (name,) in sql(node, "SELECT name FROM pragma_table_info('records')")]
+        changes = {"slot": "(SELECT max(slot) FROM records)"}
+        sql(node, f"INSERT INTO records SELECT {', '.join(changes.get(name, name) for name in columns)} FROM records LIMIT 1")
+
+        for command in (["ls", "--all"], ["ls", "key-9"], ["repair", "--wait"]):
+            a3(node, *command)
+        assert node.ask("POST", "/backup").json()["code"] == "store-damaged"
+        assert "n1 found 1 damaged row since" in a3(node, "status")
+
+        assert "restart the node" in " ".join(run(program(), "explain", "store-damaged").split())
+        cluster.restart(node)
+        node.wait_scrubbed()
+        check(node.ask("POST", "/backup").ok, "the backup succeeds")
+
+
 def test_where() -> None:
     """`a3 where` bypasses the cache. A damaged row is then restored, or kept if no intact copy exists."""
     with filled_cluster() as cluster:
