@@ -7,6 +7,9 @@
 //! 3. Start the mesh, the node and the REST API. `/readyz` returns 503 until step 4 completes.
 //! 4. Bootstrap the cluster, join it, or reconnect to it.
 //!
+//! If the database is unusable, step 1 opens a scratch store, and step 4 only asks the members to
+//! admit a successor. The process then restarts. `storage/startup/mod.rs` lists all such cases.
+//!
 //! Shutdown:
 //! 1. The node stops reporting itself as ready. After `DRAIN_TIME`, it tells its peers that it is
 //!    stopping (up to 1 s).
@@ -66,8 +69,8 @@ const EXIT_DELAY: Duration = Duration::from_millis(50);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ShutdownReason {
     Stopped,
-    /// The node must restart and fetch its data from the other members, either because its disk was
-    /// rolled back or because it is rejoining a cluster that it had left.
+    /// The node must restart and fetch its data from the other members, because its disk was
+    /// rolled back, its successor was admitted, or it is rejoining a cluster that it had left.
     Restart,
 }
 

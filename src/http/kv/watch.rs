@@ -83,8 +83,8 @@ const CURSOR: ParameterKind<Cursor> = ParameterKind::new(
 /// Watch keys
 ///
 /// Streams key changes as Server-Sent Events. Each `put`, `delete` or `expire` event contains the
-/// key and its new version; read the key to get the value. To try it, run `curl -N
-/// localhost:8001/watch`.
+/// key and its new version; to get the value, send a long poll with the previous ETag, because a
+/// plain read can still return the old one. To try it, run `curl -N localhost:8001/watch`.
 ///
 /// The watch is active as soon as the response starts. For every subsequent write that returns
 /// `strict: true`, it reports either that write or a later version of the same key. Events may be

@@ -1,5 +1,21 @@
-//! Opens a data directory and produces a database that can be trusted: either the existing one or,
-//! if that is damaged, an empty replacement.
+//! Opens a data directory and produces a database that can be trusted. If the existing one is
+//! unusable, it stays untouched until the other members agree to rebuild the node.
+//!
+//! | what is found | what happens | where |
+//! |---|---|---|
+//! | no identity, no database | a new instance starts | `data_dir/mod.rs` |
+//! | a database without an identity | the start fails | `data_dir/mod.rs` |
+//! | a log that `sqlite3` has merged | the instance continues | `data_dir/log_link.rs` |
+//! | a lost database or log | the database is *unusable* | `data_dir/problem.rs` |
+//! | a damaged page or schema | the database is *unusable* | `page_check.rs` |
+//! | a lost log, and `accept-loss` | the instance continues | `data_dir/mod.rs` |
+//! | unusable, no other members | the start fails | `data_dir/succession.rs` |
+//! | unusable, with other members | a successor gets a scratch store | `data_dir/succession.rs` |
+//! | a scratch store | it is admitted, and restarts | `node/topology/bootstrap/join.rs` |
+//! | an admitted successor | the database is set aside | `data_dir/succession.rs` |
+//! | a rebuilding instance | it fetches its slots | `node/topology/transfer/` |
+//! | a rolled-back disk | it saves a renewal, and restarts | `node/repair/rollback/` |
+//! | a renewal | it forgets its promises, and rebuilds | `renewal.rs` |
 
 pub(crate) mod data_dir;
 pub(crate) mod identity;
@@ -58,7 +74,7 @@ pub(crate) struct CheckOutcome {
     pub(crate) reader_role: Role,
 }
 
-/// Opens the database, or an empty one if it is damaged. Records on disk that the directory is in
+/// Opens the database, or a scratch one if it is unusable. Records on disk that the directory is in
 /// use, so that the next startup can detect lost writes.
 pub(crate) fn open(
     dir: &DataDir,

@@ -66,7 +66,8 @@ pub enum PeerRequest {
     GetChunkHash { epoch: Epoch, left_out: SlotSet, spans: Vec<Span> },
     /// Asks the receiver to compare its records in the given Merkle leaves with the sender's.
     FetchRange(LeafComparison),
-    /// Asks the receiver to compare its data with the given member's.
+    /// Asks the receiver to compare its data with the given member's. A deep comparison with itself
+    /// makes the receiver scrub its rows and restore the damaged ones.
     Converge { with: NodeNum, look: CompareDepth },
     /// Sends the digests of a slot's 256 leaves, and asks which of them differ on the receiver. A
     /// node that already has part of the slot uses this to fetch only what it lacks.

@@ -262,9 +262,10 @@ impl DataDir {
 
     /// Loads the node's identity and increments its generation, which increases with every start.
     ///
-    /// A new instance is created if the directory is empty, or if its database is lost or damaged.
-    /// Files that are set aside get `now_ms` as a suffix. The identity is on disk when this
-    /// returns, and only then may the database be created.
+    /// An empty directory gets a new instance. If the database is unusable, this returns a successor
+    /// that works in the scratch directory. The start after its admission sets the old files aside,
+    /// with `now_ms` as a suffix. The instance's ID is on disk when this returns, and only then may
+    /// the database be created.
     pub(super) fn start_next_generation(
         &self,
         node: NodeNum,
