@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 
 use crate::harness::{Cluster, Setup};
 use crate::support::client::{Client, encoded};
+use crate::support::waiting::eventually;
 
 const CSV: &[(&str, &str)] = &[("content-type", "text/csv")];
 
@@ -101,12 +102,20 @@ async fn fill(cluster: &Cluster) {
     node(2).delete("/kv/deleted").await.receipt(200, "deleted");
 }
 
+/// An export is not strict while a member seems unreachable, as it may on a busy machine.
+async fn strict_export(node: &Client) -> String {
+    eventually("the export is strict", async || {
+        Some(exported(node, "").await).filter(|text| text.contains(r#""strict":true"#))
+    })
+    .await
+}
+
 #[tokio::test]
 async fn import_preserves_keys_values_versions_and_expiry_times() {
     let cluster = Cluster::of_three().await;
     fill(&cluster).await;
 
-    let text = exported(&cluster.at(2), "").await;
+    let text = strict_export(&cluster.at(2)).await;
     let rows = exported(&cluster.at(3), "?format=csv").await;
     let lines: Vec<Value> = text.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     let (end, records) = lines.split_last().unwrap();

@@ -110,7 +110,12 @@ async fn pages_contain_every_live_key_once_and_in_order() {
     let within = page(&cluster.at(3), "delimiter=/&prefix=b/&limit=1000").await;
     assert_eq!((keys(&within).len(), prefixes(&within).len()), (wanted.len(), 0));
 
-    let streamed = lines(&stream(&cluster.at(2), "prefix=b").await);
+    // A listing is not strict while a member seems unreachable, as it may on a busy machine.
+    let streamed = eventually("the listing is strict", async || {
+        let streamed = lines(&stream(&cluster.at(2), "prefix=b").await);
+        (streamed.last()?["end"]["strict"] == true).then_some(streamed)
+    })
+    .await;
     let (end, streamed) = streamed.split_last().unwrap();
     assert_eq!(
         *end,

@@ -103,8 +103,11 @@ async fn record_view_shows_the_record_and_the_copy_of_each_replica() {
     let shown = eventually("both replicas store the value", async || {
         let record = cluster.at(2).get("/kv/k?view=record").await.json();
         let copies = record["copies"].as_array().unwrap();
-        (copies.len() == 2 && copies.iter().all(|c| c["version"] == put["version"]))
-            .then_some(record)
+        let homes = put["replicas"].as_array().unwrap();
+        let is_at_home = |copy: &Value| homes.contains(&copy["node"]);
+        (copies.len() == 2
+            && copies.iter().all(|c| is_at_home(c) && c["version"] == put["version"]))
+        .then_some(record)
     })
     .await;
 
