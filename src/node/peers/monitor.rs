@@ -56,7 +56,11 @@ pub(crate) async fn run(parts: NodeParts) {
             .collect();
         reports.insert(parts.me, diagnosis.report(&measures, started_at.elapsed()));
 
-        let health_view = ClusterHealthView::from_reports(parts.me, reports);
+        let mut health_view = ClusterHealthView::from_reports(parts.me, reports);
+        for info in peers().filter_map(|node| parts.directory.info(node)) {
+            health_view.note_release(&info.program);
+        }
+
         log_changes(&parts, &parts.health.view(), &health_view);
         metrics.update(&parts, peers(), &health_view);
         parts.health.set_view(health_view, &reachable);

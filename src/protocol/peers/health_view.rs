@@ -30,6 +30,8 @@ pub struct ClusterHealthView {
     reports: BTreeMap<NodeNum, HealthReport>,
     /// All known degradations, sorted by member.
     degraded: Vec<(NodeNum, Degradation)>,
+    /// Whether a member runs a release before 0.8.0, which never lets a slow node propose.
+    has_older_members: bool,
 }
 
 impl ClusterHealthView {
@@ -55,7 +57,16 @@ impl ClusterHealthView {
         degraded.dedup();
 
         reports.retain(|_, report| *report != HealthReport::default());
-        Self { me, reports, degraded }
+        Self { me, reports, degraded, has_older_members: false }
+    }
+
+    /// Notes the release that a member runs, such as `0.7.0`. During an upgrade, all nodes must
+    /// still choose the same proposer.
+    pub fn note_release(&mut self, release: &str) {
+        let mut numbers = release.split('.').map(str::parse::<u32>);
+        if let (Some(Ok(major)), Some(Ok(minor))) = (numbers.next(), numbers.next()) {
+            self.has_older_members |= (major, minor) < (0, 8);
+        }
     }
 
     pub fn degraded(&self) -> &[(NodeNum, Degradation)] {
@@ -113,12 +124,14 @@ impl ClusterHealthView {
     /// Sorts a key's reachable replicas so that the best proposer comes first. That is the one that
     /// can reach a majority of all `replicas` the fastest.
     pub fn order_for_proposals(&self, reachable: &mut [NodeNum], replicas: usize) {
+        // With two replicas, every ballot waits for the slow one anyway. Changing the proposer
+        // would only make the two compete until all nodes have heard the news.
+        let avoids_slow_nodes = replicas > 2 || self.has_older_members;
+
         let voters = SmallVec::<[NodeNum; 4]>::from_slice(reachable);
         self.sort_by_cost(reachable, |node| {
             let round_ms = self.round_ms(node, &voters, replicas);
-            // With two replicas, every ballot waits for the slow one anyway. Changing the proposer
-            // would only make the two compete until all nodes have heard the news.
-            let is_slow = replicas > 2 && self.has_degradation(node, Degradation::Slow);
+            let is_slow = avoids_slow_nodes && self.has_degradation(node, Degradation::Slow);
             (self.is_lagging(node) || is_slow, round_ms)
         });
     }
@@ -264,6 +277,24 @@ mod tests {
                 (3, 300)
             );
         }
+    }
+
+    #[test]
+    fn slow_node_proposes_for_two_copies_once_every_member_is_upgraded() {
+        let proposer_beside = |releases: [&str; 2]| {
+            let mut health_view = health_view(1, SLOW_N2, &[]);
+            for release in releases {
+                health_view.note_release(release);
+            }
+
+            let mut replicas = [NodeNum(2), NodeNum(3)];
+            health_view.order_for_proposals(&mut replicas, 2);
+            replicas[0]
+        };
+
+        assert_eq!(proposer_beside(["0.7.0", "0.8.0"]), NodeNum(3));
+        assert_eq!(proposer_beside(["0.8.0", "0.8.0"]), NodeNum(2));
+        assert_eq!(proposer_beside(["0.10.0", "1.0.0"]), NodeNum(2));
     }
 
     #[test]
