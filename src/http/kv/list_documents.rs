@@ -12,6 +12,7 @@ use serde::Serialize;
 
 use super::admission::no_permit_problem;
 use crate::http::problem::{Code, Problem};
+use crate::http::response::failure::TIMEOUT_ADVICE;
 use crate::rest::encode_key;
 use crate::rest::records::{CommonPrefixBody, ItemBody, ListingEndBody, PageBody};
 
@@ -90,7 +91,7 @@ pub(super) fn to_problem(failure: ListingFailure) -> Problem {
 
     let slots = slot_names(slots);
     let detail = match slots.len() {
-        0 => format!("{kind}: timed out before any keys were listed"),
+        0 => format!("{kind}: timed out before any keys were listed. {TIMEOUT_ADVICE}"),
         Slot::COUNT => format!("{kind}: no slot has a quorum of replicas available"),
         count => format!(
             "{kind}: {count} of 256 slots lack a quorum of replicas; use GET /kv?partial=true to \

@@ -16,8 +16,9 @@ const PREFIX_FULL_ADVICE: &str = "Disk usage has reached the PREFIX_DISK_MAX lim
     Delete keys or raise the limit. To see what is using the space, run: a3 du";
 
 /// Advice for a request that ran out of time although no replica has failed.
-const TIMEOUT_ADVICE: &str = "If the nodes are slow or far apart, raise their REQUEST_TIMEOUT, for \
-    example to 30s. Except for imports, you can also pass ?timeout= (--timeout in the CLI)";
+pub(in crate::http) const TIMEOUT_ADVICE: &str = "If the nodes are slow or far apart, raise their \
+    REQUEST_TIMEOUT, for example to 30s. Except for imports, you can also pass ?timeout= \
+    (--timeout in the CLI)";
 
 /// Explains how a write's outcome can be unknown even though no replica has failed.
 const CONCURRENT_WRITE_DETAIL: &str = "another node wrote this key concurrently, so it is unknown \
