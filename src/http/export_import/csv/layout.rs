@@ -339,7 +339,9 @@ fn missing_header_error(lines: &[(u64, &[u8])], key_columns: Option<&KeyColumns>
 fn suggested_key_column<'a>(header: &'a [String], first_row: &[String]) -> &'a str {
     let label = first_row.first().map_or("", String::as_str);
     if can_keep_labels(header) && labels::is_data(label.as_bytes()) {
-        return LABEL_FIELD;
+        // Labels such as dates may repeat, so an ID makes the safer key.
+        let id_column = header.iter().find(|cell| cell.eq_ignore_ascii_case("id"));
+        return id_column.map_or(LABEL_FIELD, String::as_str);
     }
 
     // Users will paste the suggested option into a shell, so only suggest a shell-safe name.

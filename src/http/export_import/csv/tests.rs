@@ -282,6 +282,9 @@ fn table_keeps_row_labels_that_are_data() {
 
     let problem = CsvLayout::detect(b",age,city\nAda,36,Fes\n", true, None).unwrap_err();
     assert!(problem.detail().contains("--key-column index "), "{}", problem.detail());
+
+    let problem = CsvLayout::detect(b",id,total\n2026-05-03,7,12\n", true, None).unwrap_err();
+    assert!(problem.detail().contains("--key-column id "), "{}", problem.detail());
 }
 
 #[test]
