@@ -26,8 +26,8 @@ def test_calls(tmp_path: pathlib.Path) -> None:
 
 
 def test_held_writes(tmp_path: pathlib.Path) -> None:
-    """Writes issued after a lost response, frozen clocks, and slow uploads."""
-    run_tests(tmp_path, "test_held_writes.py", "test_busy_key.py")
+    """Writes issued after a lost response, frozen clocks, slow uploads and distant nodes."""
+    run_tests(tmp_path, "test_held_writes.py", "test_busy_key.py", "test_distance.py")
 
 
 def test_faults(tmp_path: pathlib.Path) -> None:
