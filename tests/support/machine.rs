@@ -5,6 +5,7 @@
 //! timeout would be long enough. Such a machine therefore runs fewer clusters, down to one.
 
 use std::cell::OnceCell;
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
@@ -14,13 +15,15 @@ use tokio::time::Instant;
 /// The nodes' REQUEST_TIMEOUT in tests that do not expect a timeout.
 pub(crate) const REQUEST_TIMEOUT: &str = "30s";
 
-/// What three idle nodes use in a debug build.
-const CORES_PER_CLUSTER: f64 = 0.1;
+/// About twice what three idle nodes use in a debug build.
+const CORES_PER_CLUSTER: f64 = 0.15;
+/// How many recent measurements count. A single lucky one would admit all waiting tests at once.
+const MEASUREMENT_COUNT: usize = 9;
 const MEASUREMENT_DURATION: Duration = Duration::from_millis(40);
 const MEASUREMENT_INTERVAL: Duration = Duration::from_secs(1);
 
 static USAGE: Mutex<Usage> =
-    Mutex::new(Usage { running_tests: 0, available_cores: 0.0, measured_at: None });
+    Mutex::new(Usage { running_tests: 0, measurements: VecDeque::new(), measured_at: None });
 static TEST_FINISHED: Condvar = Condvar::new();
 
 /// Waits until the machine can run the current test's nodes. Further calls by that test return
@@ -59,19 +62,27 @@ impl Drop for Permit {
 
 struct Usage {
     running_tests: u32,
-    available_cores: f64,
+    measurements: VecDeque<f64>,
     measured_at: Option<Instant>,
 }
 
 impl Usage {
     fn has_capacity(&mut self) -> bool {
+        let needed_cores = f64::from(self.running_tests + 1) * CORES_PER_CLUSTER;
+        self.running_tests == 0 || needed_cores <= self.available_cores()
+    }
+
+    /// Returns the median of the recent measurements.
+    fn available_cores(&mut self) -> f64 {
         if self.measured_at.is_none_or(|time| time.elapsed() >= MEASUREMENT_INTERVAL) {
-            self.available_cores = measure_available_cores();
+            self.measurements.pop_front();
+            self.measurements.resize_with(MEASUREMENT_COUNT, measure_available_cores);
             self.measured_at = Some(Instant::now());
         }
 
-        let needed_cores = f64::from(self.running_tests + 1) * CORES_PER_CLUSTER;
-        self.running_tests == 0 || needed_cores <= self.available_cores
+        let mut sorted = Vec::from(self.measurements.clone());
+        sorted.sort_by(f64::total_cmp);
+        sorted[MEASUREMENT_COUNT / 2]
     }
 }
 
