@@ -36,6 +36,7 @@ impl StoredKey {
         for (method, path, headers) in [
             ("PUT", &self.path, &unchanged[..]),
             ("DELETE", &self.path, &unchanged),
+            ("DELETE", &self.path, &[("if-match", "*")]),
             ("PUT", &self.path, &[("if-none-match", "*")]),
             ("PUT", &self.path, &[("idempotency-key", "once")]),
             ("PUT", &linearizable, &[]),
@@ -74,6 +75,15 @@ async fn killed_node_blocks_conditional_writes_only_on_its_own_keys() {
         key.assert_is_unavailable(third, victim).await;
     }
     unaffected.assert_swap_succeeds(third).await;
+
+    eventually("gossip reports n1 as down", async || {
+        let health = second.request("GET", "/cluster/health", "").await.json();
+        (names(&health["members_down"]) == ["n1"]).then_some(())
+    })
+    .await;
+    for key in &affected {
+        key.assert_is_unavailable(second, victim).await;
+    }
 
     victim.start();
     cluster.healthy().await;
