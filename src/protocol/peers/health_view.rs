@@ -4,7 +4,7 @@
 //! decides the order in which replicas are asked. The status, console and metrics also show it.
 //!
 //! Invariants:
-//! - The health view changes only the order of replicas, never how many must reply.
+//! - The health view changes only timeouts and the order of replicas, never how many must reply.
 //! - Replicas stay in ring order unless one is clearly better. A healthy cluster therefore spreads
 //!   its reads evenly, and all nodes choose the same proposer.
 
@@ -64,9 +64,10 @@ impl ClusterHealthView {
     /// still choose the same proposer.
     pub fn note_release(&mut self, release: &str) {
         let mut numbers = release.split('.').map(str::parse::<u32>);
-        if let (Some(Ok(major)), Some(Ok(minor))) = (numbers.next(), numbers.next()) {
-            self.has_older_members |= (major, minor) < (0, 8);
-        }
+        let Some(Ok(major)) = numbers.next() else { return };
+        let Some(Ok(minor)) = numbers.next() else { return };
+
+        self.has_older_members |= (major, minor) < (0, 8);
     }
 
     pub fn degraded(&self) -> &[(NodeNum, Degradation)] {
