@@ -6,9 +6,9 @@ use a3_types::{IdempotencyId, Level, NewContent, NodeNum, read_counter};
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
-use super::distance::{MEASUREMENT_TIME, NODES, add, default_deadline};
+use super::distance::{MEASUREMENT_TIME, NODES, add, default_deadline, increment};
 use super::network::Cluster;
-use crate::kv::request::{Put, Write};
+use crate::kv::request::{ConditionalPut, FailureKind, Put, Write};
 
 const WRITES: u32 = 160;
 /// By then, each peer's timeout has adapted to its latency.
@@ -107,4 +107,19 @@ async fn returning_proposer_is_skipped_until_it_has_reconnected() {
     let receipt = add(&cluster, NodeNum(3), Some(IdempotencyId { key: 7, request: 1 })).await;
 
     assert_eq!(receipt.unwrap().value, Some("1".into()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn failure_just_before_the_deadline_stays_definite() {
+    let cluster = Cluster::start_with_latency(3, 3, Duration::from_millis(20)).await;
+    cluster.disconnect_outgoing_links(NodeNum(1));
+    let put = ConditionalPut {
+        idempotency: Some(IdempotencyId { key: 7, request: 1 }),
+        deadline: Instant::now() + Duration::from_millis(110),
+        ..increment(&cluster, NodeNum(3))
+    };
+
+    let failure = cluster.node(NodeNum(3)).put_if(put).await.unwrap_err();
+
+    assert_eq!(failure.kind, FailureKind::Unavailable);
 }
