@@ -183,10 +183,11 @@ impl AntiEntropy {
         // A commit's rows become visible just before its hashes do.
         if !mismatched_leaves.is_empty() {
             self.parts.store.wait_for_hashes().await?;
-            if let Some(latest) = self.parts.store.leaf_sums(slot) {
-                mismatched_leaves
-                    .retain(|leaf| latest[leaf.index_in_slot()] == after[leaf.index_in_slot()]);
-            }
+            let latest = self.parts.store.leaf_sums(slot);
+            mismatched_leaves.retain(|leaf| {
+                let index = leaf.index_in_slot();
+                latest.as_ref().is_some_and(|latest| latest[index] == after[index])
+            });
         }
         Ok((contents, mismatched_leaves))
     }
