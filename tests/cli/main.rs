@@ -326,16 +326,18 @@ fn listing_stops_when_its_reader_is_gone() {
 }
 
 #[test]
-fn value_that_no_node_accepts_is_not_sent() {
-    let node = fake_store("c", true);
+fn oversized_value_is_read_only_until_no_node_would_accept_it() {
+    let (sender, sizes) = std::sync::mpsc::channel();
+    let node = FakeNode::responding(move |request| {
+        sender.send(request.body.len()).unwrap();
+        serve(request, "c", &mut FakeStore::default(), true)
+    });
     let file = tempfile::NamedTempFile::new().unwrap();
     file.as_file().set_len(200 << 20).unwrap();
 
-    let (code, _, stderr) = node.run(&["put", "k", &format!("@{}", file.path().display())]);
+    node.run(&["put", "k", &format!("@{}", file.path().display())]);
 
-    assert_eq!(code, 1, "{stderr}");
-    assert!(stderr.contains("64 MiB"), "{stderr}");
-    assert!(node.requests().is_empty());
+    assert_eq!(sizes.try_iter().max(), Some((64 << 20) + 1));
 }
 
 #[test]

@@ -154,16 +154,11 @@ pub(super) fn read_value(value: OsString) -> Result<Bytes, CliError> {
         value.into_vec()
     };
 
-    if content.len() > VALUE_BYTES_CEILING {
-        return Err(CliError::Failed(format!(
-            "the value is too large: no node accepts more than {} MiB; split it into parts",
-            VALUE_BYTES_CEILING / (1024 * 1024)
-        )));
-    }
     Ok(content.into())
 }
 
-/// Reads at most one byte more than the largest possible value.
+/// Reads at most one byte more than the largest possible value. That is enough for any node to
+/// refuse it, with an error that names the node's own limit.
 fn read_bounded(source: impl Read) -> io::Result<Vec<u8>> {
     let mut content = Vec::new();
     source.take(VALUE_BYTES_CEILING as u64 + 1).read_to_end(&mut content)?;
