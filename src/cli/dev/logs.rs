@@ -1,6 +1,7 @@
 //! Reads, follows and rotates the nodes' log files.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::fmt;
 use std::fs::File;
 use std::io::{self, Read as _, Seek as _, SeekFrom};
@@ -93,10 +94,15 @@ impl LogReader {
     pub(super) fn read(&mut self, nodes: &[DevNodeRow], count: usize) -> Vec<LogLine> {
         let mut lines = Vec::new();
         for DevNodeRow { node, log_path, .. } in nodes {
+            let texts = match self.offsets.entry(*node) {
+                Entry::Vacant(entry) => last_lines_of_both_copies(log_path, entry.insert(0), count),
+                Entry::Occupied(entry) => last_lines(log_path, entry.into_mut(), count),
+            };
+
             // A line without a timestamp, such as a startup error, inherits the previous line's
             // timestamp for sorting.
             let mut time = String::new();
-            for text in last_lines(log_path, self.offsets.entry(*node).or_default(), count) {
+            for text in texts {
                 time = line_timestamp(&text).map_or(time, str::to_owned);
                 lines.push((time.clone(), LogLine { node: *node, text }));
             }
@@ -113,7 +119,20 @@ fn line_timestamp(line: &str) -> Option<&str> {
 }
 
 pub(super) fn tail(log: &Path, count: usize) -> Vec<String> {
-    last_lines(log, &mut 0, count)
+    last_lines_of_both_copies(log, &mut 0, count)
+}
+
+/// Like [`last_lines`], for a first read. Just after a rotation, most recent lines are in the older
+/// copy.
+fn last_lines_of_both_copies(log: &Path, offset: &mut u64, count: usize) -> Vec<String> {
+    let newer = last_lines(log, offset, count);
+    if newer.len() == count {
+        return newer;
+    }
+
+    let mut lines = last_lines(&older_copy(log), &mut 0, count - newer.len());
+    lines.extend(newer);
+    lines
 }
 
 /// Returns the last `count` complete lines after `offset`, and advances `offset` past them.
@@ -262,6 +281,16 @@ mod tests {
         assert_eq!(write_and_read("a\nb\nc\nde\n"), ["de"]);
         assert!(write_and_read("").is_empty());
         assert_eq!(write_and_read("f\n"), ["f"], "the log was emptied by hand");
+    }
+
+    #[test]
+    fn first_read_reaches_back_into_the_older_copy() {
+        let dir = tempfile::tempdir().unwrap();
+        let log = dir.path().join("node1.log");
+        std::fs::write(older_copy(&log), "a\nb\n").unwrap();
+        std::fs::write(&log, "c\n").unwrap();
+
+        assert_eq!(tail(&log, 2), ["b", "c"]);
     }
 
     #[test]
