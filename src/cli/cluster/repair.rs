@@ -69,7 +69,7 @@ impl Repair {
             if self.output.is_json() {
                 output::print_json(&document)?;
             } else {
-                output::print_line(&summary(&operation))?;
+                output::print_escaped(&summary(&operation))?;
             }
 
             match operation.state {
