@@ -102,7 +102,19 @@ mod tests {
         }
 
         #[test]
-        fn arbitrary_bytes_cause_no_panic(bytes in prop::collection::vec(any::<u8>(), 0..60)) {
+        fn damaged_cursor_is_rejected_or_round_trips(
+            members in 0..5_u16,
+            damage in prop::collection::vec(any::<(prop::sample::Index, u8)>(), 1..4),
+            kept_bytes in 0..200_usize,
+        ) {
+            let position = LogPosition { boot: 1, seq: 2 };
+            let places = (1..=members).map(|node| (NodeNum(node), position)).collect();
+            let mut bytes = Cursor { cluster: 3, epoch: Epoch(4), places }.to_bytes();
+            for (index, byte) in damage {
+                *index.get_mut(&mut bytes) = byte;
+            }
+            bytes.truncate(kept_bytes);
+
             if let Ok(cursor) = Cursor::from_bytes(&bytes) {
                 prop_assert_eq!(cursor.to_bytes(), bytes);
             }

@@ -477,9 +477,16 @@ mod tests {
         }
 
         #[test]
-        fn arbitrary_bytes_decode_without_a_panic(
-            bytes in prop::collection::vec(any::<u8>(), 0..600),
+        fn damaged_state_decodes_without_a_panic(
+            seeds in prop::collection::vec(any::<u128>(), 0..=12),
+            damage in prop::collection::vec(any::<(prop::sample::Index, u8)>(), 1..8),
         ) {
+            let recent = IdempotencyHistory::new(seeds.into_iter().map(sample_result).collect());
+            let mut bytes = encode(OpId(Uuid::from_u128(1)), &recent);
+            for (index, byte) in damage {
+                *index.get_mut(&mut bytes) = byte;
+            }
+
             decode(&bytes);
         }
     }
