@@ -1,12 +1,16 @@
-"""What surrounds a cluster that stays up for months: its logs, the cleaner of temporary files, and former members."""
+"""What a cluster meets if it stays up for months: large logs, cleaners of temporary files, tombstones, scrubs and former members."""
 
+import concurrent.futures
+import itertools
+import json
 import pathlib
 import socket
 import tempfile
 
 import pytest
-from cluster import Cluster, debian, program, run, wait_until
+from cluster import Cluster, Node, check, debian, program, run, wait_until
 from dev_cluster import dev_cluster
+from faults.sick import injected
 
 LOG_BYTES_MAX = 16 << 20
 
@@ -44,6 +48,47 @@ def test_cleaner(tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch) -> Non
             cluster.dev("kill", "n2")
             cluster.dev("heal")
             wait_until("n2 is ready", lambda: cluster.ask("n2", "GET", "/readyz").ok, 60)
+
+
+def test_tombstones() -> None:
+    """Listings of other prefixes overtake the workers that poll a queue full of tombstones."""
+    with Cluster(1, rf=1, REQUEST_TIMEOUT="60s") as cluster, concurrent.futures.ThreadPoolExecutor(32) as workers:
+        node = cluster.nodes[0]
+        for first in range(0, 100_000, 1000):
+            send_batch(node, [{"op": "delete", "key": f"jobs/{number:06}"} for number in range(first, first + 1000)])
+        assert node.put("flags/dark-mode", b"on").ok
+
+        polls = [workers.submit(node.ask, "GET", "/kv?prefix=jobs/&limit=1", timeout=120) for _ in range(32)]
+        longest_wait = 0
+        while (finished := sum(poll.done() for poll in polls)) < len(polls):
+            assert b"flags/dark-mode" in node.ask("GET", "/kv?prefix=flags/&limit=1", timeout=120).body
+            longest_wait = max(longest_wait, sum(poll.done() for poll in polls) - finished)
+
+        assert all(poll.result().ok for poll in polls)
+        check(longest_wait < len(polls) // 2, f"a listing waited for at most {longest_wait} of {len(polls)} polls")
+
+
+def test_scrub_during_writes() -> None:
+    """A scrub reports no damage although it reads rows whose commit has not updated the hashes yet."""
+    with Cluster(1, rf=1, REQUEST_TIMEOUT="10s") as cluster:
+        node = cluster.nodes[0]
+        rounds = itertools.count()
+
+        def write_and_check_scrub() -> bool:
+            value = str(next(rounds))
+            send_batch(node, [{"op": "put", "key": f"key-{number}", "value": value} for number in range(200)])
+            return bool(node.metric("a3_scrub_last_success_timestamp_seconds"))
+
+        # SQLite releases its locks with fcntl, after the rows have become visible.
+        with injected(node, "fcntl", "delay_exit=10ms"):
+            wait_until("the first scrub has finished", write_and_check_scrub, 300, every=0)
+
+        assert "damaged rows" not in pathlib.Path(node.log).read_text()
+
+
+def send_batch(node: Node, operations: list[dict[str, str]]) -> None:
+    answer = node.ask("POST", "/batch", json.dumps({"ops": operations}), timeout=120)
+    assert answer.ok and answer.json()["failed"] == 0, answer
 
 
 def test_former_member() -> None:
