@@ -125,7 +125,7 @@ function forVisitors({ React }) {
       React.useEffect(() => setShowsAll(false), [isOpen]);
       return el(Folding.Provider, { value: { showsAll, setShowsAll } }, el(Original, props));
     },
-    // style.css folds what this box does not ask for.
+    // style.css hides the rarely used parameters unless this box is checked.
     parameters: Original => props => {
       const { showsAll, setShowsAll } = React.useContext(Folding);
       const box = el("input", { type: "checkbox", checked: showsAll, onChange: event => setShowsAll(event.target.checked) });
