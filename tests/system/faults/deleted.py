@@ -170,6 +170,7 @@ def recover_purged(_options: argparse.Namespace) -> None:
         recover_at(losing.nodes[0])
         take_lost_locks(losing.nodes[0], locks)
         joining.send(signal.SIGCONT)
+        wait_until("n1 has heard from the resumed node", lambda: lost_members(first) == ["n2", "n3"], 30)
         recover_at(first)
         wait_until("the replicas are rebuilt", lambda: first.ask("GET", "/cluster/change").status == 404, 60)
         wait_until("the cluster is healthy", lambda: healthy(first) and healthy(joining), 30)
@@ -179,6 +180,11 @@ def recover_purged(_options: argparse.Namespace) -> None:
         found = statuses(joining, "kept-", "linearizable").count(200)
         check(found == KEYS, f"{found} of {KEYS} keys are readable")
         check(set(statuses(joining, "gone-", "linearizable")) == {404}, "no deleted key has reappeared")
+
+
+def lost_members(node: Node) -> list[str]:
+    plan = node.ask("GET", "/cluster/recovery", timeout=30).json()
+    return [member["node"] for member in plan["members"] if member["state"] == "lost"]
 
 
 def recover_at(node: Node) -> None:
