@@ -2,14 +2,14 @@
 
 import concurrent.futures
 import itertools
-import json
 import pathlib
 import socket
 import tempfile
 
 import pytest
-from cluster import Cluster, Node, check, debian, program, run, wait_until
+from cluster import Cluster, check, debian, program, run, wait_until
 from dev_cluster import dev_cluster
+from faults.degraded import batch, delete_many
 from faults.sick import injected
 
 LOG_BYTES_MAX = 16 << 20
@@ -54,11 +54,10 @@ def test_tombstones() -> None:
     """Listings of other prefixes overtake the workers that poll a queue full of tombstones."""
     with Cluster(1, rf=1, REQUEST_TIMEOUT="60s") as cluster, concurrent.futures.ThreadPoolExecutor(32) as workers:
         node = cluster.nodes[0]
-        for first in range(0, 100_000, 1000):
-            send_batch(node, [{"op": "delete", "key": f"jobs/{number:06}"} for number in range(first, first + 1000)])
+        delete_many(node, 100_000)
         assert node.put("flags/dark-mode", b"on").ok
 
-        polls = [workers.submit(node.ask, "GET", "/kv?prefix=jobs/&limit=1", timeout=120) for _ in range(32)]
+        polls = [workers.submit(node.ask, "GET", "/kv?prefix=queue/&limit=1", timeout=120) for _ in range(32)]
         longest_wait = 0
         while (finished := sum(poll.done() for poll in polls)) < len(polls):
             assert b"flags/dark-mode" in node.ask("GET", "/kv?prefix=flags/&limit=1", timeout=120).body
@@ -76,7 +75,7 @@ def test_scrub_during_writes() -> None:
 
         def write_and_check_scrub() -> bool:
             value = str(next(rounds))
-            send_batch(node, [{"op": "put", "key": f"key-{number}", "value": value} for number in range(200)])
+            batch(node, [{"op": "put", "key": f"key-{number}", "value": value} for number in range(200)])
             return bool(node.metric("a3_scrub_last_success_timestamp_seconds"))
 
         # SQLite releases its locks with fcntl, after the rows have become visible.
@@ -84,11 +83,6 @@ def test_scrub_during_writes() -> None:
             wait_until("the first scrub has finished", write_and_check_scrub, 300, every=0)
 
         assert "damaged rows" not in pathlib.Path(node.log).read_text()
-
-
-def send_batch(node: Node, operations: list[dict[str, str]]) -> None:
-    answer = node.ask("POST", "/batch", json.dumps({"ops": operations}), timeout=120)
-    assert answer.ok and answer.json()["failed"] == 0, answer
 
 
 def test_former_member() -> None:
