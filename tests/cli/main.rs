@@ -17,6 +17,7 @@ mod terminal;
 mod wrapped;
 
 use std::collections::BTreeMap;
+use std::io::{Read as _, Write as _};
 use std::net::TcpListener;
 use std::process::Output;
 
@@ -338,6 +339,42 @@ fn oversized_value_is_read_only_until_no_node_would_accept_it() {
     node.run(&["put", "k", &format!("@{}", file.path().display())]);
 
     assert_eq!(sizes.try_iter().max(), Some((64 << 20) + 1));
+}
+
+/// Uploads a large value to a node that sends `reply` and closes the connection partway through.
+#[expect(clippy::disallowed_methods, reason = "a server for this test alone, outside any node")]
+fn interrupted_put(reply: Vec<u8>) -> (i32, String, String) {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    std::thread::spawn(move || {
+        let (mut stream, _) = listener.accept().unwrap();
+        stream.read_exact(&mut vec![0; 4096]).unwrap();
+        stream.write_all(&reply).unwrap();
+    });
+    let file = tempfile::NamedTempFile::new().unwrap();
+    file.as_file().set_len(16 << 20).unwrap();
+
+    run(&["put", "k", &format!("@{}", file.path().display()), "--host", &address])
+}
+
+#[test]
+fn refusal_during_an_upload_is_reported() {
+    let problem = br#"{"title":"Too large","code":"value-too-large","outcome":"not_applied"}"#;
+
+    // The response races with the failed write, so one attempt could pass by luck.
+    for _ in 0..20 {
+        let (code, _, stderr) = interrupted_put(response(413, "", problem));
+        assert_eq!(code, 1, "{stderr}");
+        assert!(stderr.contains("Too large\n  outcome: not_applied"), "{stderr}");
+    }
+}
+
+#[test]
+fn upload_that_ends_without_a_response_has_an_unknown_outcome() {
+    let (code, _, stderr) = interrupted_put(Vec::new());
+
+    assert_eq!(code, 69, "{stderr}");
+    assert!(stderr.contains("outcome: unknown"), "{stderr}");
 }
 
 #[test]

@@ -23,6 +23,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 const KEEPALIVE_RETRIES: u32 = 4;
 
+pub(super) type Stream = MaybeHttpsStream<TokioIo<TcpStream>>;
+
 /// Connects to a node, with TLS if the address begins with `https://`.
 #[derive(Clone)]
 pub(in crate::cli) struct Connector(HttpConnector<Resolver>);
@@ -41,7 +43,7 @@ impl Connector {
 }
 
 impl Service<Uri> for Connector {
-    type Response = MaybeHttpsStream<TokioIo<TcpStream>>;
+    type Response = Stream;
     type Error = BoxError;
     type Future = BoxFuture<'static, Result<Self::Response, BoxError>>;
 

@@ -9,6 +9,7 @@ mod choice;
 pub(in crate::cli) mod connector;
 pub(in crate::cli) mod credentials;
 pub(in crate::cli) mod dev_nodes;
+mod early_response;
 pub(in crate::cli) mod host;
 pub(in crate::cli) mod membership;
 mod retry;
@@ -32,11 +33,13 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::time::{sleep, timeout};
+use tower::util::MapResponse;
 
 use super::CliError;
 use super::arguments::KeyArg;
 use crate::rest::problem::A3_MAJORITY;
-use connector::Connector;
+use connector::{Connector, Stream};
+use early_response::DiscardAfterClose;
 pub(super) use host::{Host, HostArgs};
 pub(super) use retry::IDEMPOTENCY_KEY;
 
@@ -146,15 +149,20 @@ enum Probe {
     Majority,
 }
 
+/// The connector for requests whose body is already in memory. Streamed requests do not discard
+/// writes, because they must stop consuming their input when the node closes the connection.
+type BufferedConnector = MapResponse<Connector, fn(Stream) -> DiscardAfterClose<Stream>>;
+
 /// Sends requests and reuses connections.
 #[derive(Clone)]
 pub(super) struct Client {
-    http_client: HyperClient<Connector, Full<Bytes>>,
+    http_client: HyperClient<BufferedConnector, Full<Bytes>>,
 }
 
 impl Client {
     pub(super) fn new() -> Self {
-        Self { http_client: HyperClient::builder(TokioExecutor::new()).build(Connector::new()) }
+        let connector = BufferedConnector::new(Connector::new(), DiscardAfterClose);
+        Self { http_client: HyperClient::builder(TokioExecutor::new()).build(connector) }
     }
 
     pub(super) async fn get(&self, host: &Host, path: &str) -> Result<RestResponse, CliError> {
