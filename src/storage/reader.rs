@@ -28,8 +28,9 @@ use super::metrics::{Metrics, read_error};
 use super::query::chunks::{PAGE_BYTES_MAX, PageBuilder};
 use super::status::StoreStatus;
 use super::tables::floors::FloorTable;
+use super::tables::hint::{self, LoadedHint};
 use super::tables::record::{self, FoundRow};
-use super::tables::row::{self, LoadedHint, RECORD_COLUMN_COUNT, read_key};
+use super::tables::row::{self, read_key};
 use super::tables::slot_walk;
 
 /// The maximum number of reads per snapshot. It is small, so that a burst is spread over all
@@ -299,8 +300,7 @@ fn load_newest(
     source.cache.add(source.last_commit, key, newest.as_ref());
 
     for target in targets {
-        let mut select = conn.prepare_cached(row::SELECT_HINT).map_err(sqlite_error)?;
-        let hint = row::load_hint(&mut select, *target, slot, key).map_err(sqlite_error)?;
+        let hint = hint::load(conn, *target, slot, key).map_err(sqlite_error)?;
         let Some(hint) = hint else { continue };
 
         let intact =
@@ -333,14 +333,14 @@ pub(crate) fn scan_hints(
 
     while !page.is_full() {
         let Some(row) = rows.next().map_err(damaged)? else { break };
-        let slot = row.get(RECORD_COLUMN_COUNT + 2).map(Slot).ok();
-        let Some((slot, key)) = slot.zip(read_key(row, RECORD_COLUMN_COUNT + 3)) else {
+        let slot = row.get(hint::COLUMN_SLOT).map(Slot).ok();
+        let Some((slot, key)) = slot.zip(read_key(row, hint::COLUMN_KEY)) else {
             metrics.report_damaged_row(slot.unwrap_or(Slot(0)), &"unreadable", &"invalid hint key");
             continue;
         };
 
         let LoadedHint { row, counts_toward_quorum: counted, stored_at_ms: kept_at_ms } =
-            LoadedHint::from_row(row, &key).map_err(damaged)?;
+            LoadedHint::from_row(conn, row, &key).map_err(damaged)?;
         match row.intact_row {
             Some(stored) => {
                 let hint = Hint { target, slot, key, record: stored.record, counted, kept_at_ms };

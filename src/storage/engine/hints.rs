@@ -12,7 +12,8 @@ use rusqlite::params;
 
 use super::Batch;
 use crate::index::counters::HintCounters;
-use crate::tables::row::{self, LoadedHint, RecordColumns};
+use crate::tables::hint::{self, LoadedHint};
+use crate::tables::row::{self, RecordColumns};
 
 impl Batch<'_> {
     pub(super) fn store_hint(
@@ -24,7 +25,7 @@ impl Batch<'_> {
         counted: bool,
     ) -> rusqlite::Result<ReplicaReply> {
         let conn = &self.engine.conn;
-        let found = row::load_hint(&mut conn.prepare_cached(row::SELECT_HINT)?, target, slot, key)?;
+        let found = hint::verify(conn, target, slot, key)?;
         let stored = found.as_ref().and_then(|hint| hint.row.record());
         if found.is_some() && stored.is_none() {
             self.metrics.report_damaged_row(slot, key, &"hint checksum mismatch");
@@ -135,7 +136,7 @@ impl Batch<'_> {
         matches: impl FnOnce(&LoadedHint) -> bool,
     ) -> rusqlite::Result<bool> {
         let conn = &self.engine.conn;
-        let found = row::load_hint(&mut conn.prepare_cached(row::SELECT_HINT)?, target, slot, key)?;
+        let found = hint::verify(conn, target, slot, key)?;
         let Some(hint) = found.filter(matches) else { return Ok(false) };
 
         conn.prepare_cached("DELETE FROM hints WHERE target = ?1 AND slot = ?2 AND key = ?3")?

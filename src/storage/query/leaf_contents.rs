@@ -122,7 +122,7 @@ impl LeafScan {
             self.contents.strays.push((slot.0.into(), raw_key.to_vec()));
             return Ok(0);
         };
-        let Some(loaded) = load(conn, row, slot, &key)? else { return Ok(0) };
+        let Some(loaded) = verify(conn, row, slot, &key)? else { return Ok(0) };
 
         match loaded.record() {
             Some(record) => self.contents.add(token, key, record),
@@ -172,8 +172,8 @@ impl ChunkedScan for LeafScan {
     }
 }
 
-/// Loads a scanned row, including its large value. Returns `None` if the row has been deleted.
-fn load(
+/// Verifies a scanned row, including its large value. Returns `None` if the row has been deleted.
+fn verify(
     conn: &Connection,
     row: &Row<'_>,
     slot: Slot,
@@ -181,7 +181,7 @@ fn load(
 ) -> rusqlite::Result<Option<LoadedRow>> {
     match row.get_ref(COLUMN_LARGE_VALUE_ID)? {
         ValueRef::Null => LoadedRow::from_row(row, key).map(Some),
-        _ => record::load(conn, slot, key),
+        _ => record::verify(conn, slot, key),
     }
 }
 

@@ -26,9 +26,9 @@ use bytes::Bytes;
 use rusqlite::{Connection, params};
 
 use crate::metrics::{Metrics, display_key, read_error};
-use crate::tables::record;
 use crate::tables::row::{self, LoadedRow, RECORD_COLUMN_COUNT, RowInfo, is_tombstone, read_key};
 use crate::tables::slot_walk::{self, RowPlacement, SlotWalk};
+use crate::tables::{hint, record};
 
 const CHUNK_ROWS_MAX: usize = 64;
 /// The maximum number of tombstones that a scan omits per slot, which keeps the scan short.
@@ -320,10 +320,7 @@ impl<'a> ScanMerge<'a> {
 
         let loaded = match hint_target {
             None => record::load(self.conn, slot, key)?,
-            Some(target) => {
-                row::load_hint(&mut self.conn.prepare_cached(row::SELECT_HINT)?, target, slot, key)?
-                    .map(|hint| hint.row)
-            }
+            Some(target) => hint::load(self.conn, target, slot, key)?.map(|hint| hint.row),
         };
 
         let intact_row = loaded.and_then(|LoadedRow { intact_row, .. }| intact_row);

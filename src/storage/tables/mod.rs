@@ -1,6 +1,7 @@
 //! The rows of each table: how they are stored, and how they are verified.
 
 pub(crate) mod floors;
+pub(crate) mod hint;
 pub(crate) mod record;
 pub(crate) mod register;
 pub(crate) mod results;

@@ -5,7 +5,7 @@ use a3_types::limits::VALUE_BYTES_CEILING;
 use a3_types::{Content, Key, Record, RecordInfo, Slot};
 use bytes::Bytes;
 use rusqlite::blob::Blob;
-use rusqlite::{Connection, MAIN_DB, OptionalExtension, params};
+use rusqlite::{Connection, MAIN_DB, OptionalExtension, Row, params};
 
 use crate::tables::row::{self, IntactRow, LoadedRow, RECORD_COLUMN_COUNT, RowInfo};
 
@@ -79,8 +79,15 @@ fn find_with_query(
     key: &Key,
 ) -> rusqlite::Result<Option<FoundRow>> {
     let mut select = conn.prepare_cached(query)?;
-    let found = select.query_row(params![slot.0, key.as_bytes()], |columns| {
-        let mut found = FoundRow { row: LoadedRow::from_row(columns, key)?, unread_value: None };
+    let found = select
+        .query_row(params![slot.0, key.as_bytes()], |columns| FoundRow::from_row(columns, key));
+    found.optional()
+}
+
+impl FoundRow {
+    /// Parses the columns of a record, which must be followed by the ID of its large value.
+    pub(super) fn from_row(columns: &Row<'_>, key: &Key) -> rusqlite::Result<Self> {
+        let mut found = Self { row: LoadedRow::from_row(columns, key)?, unread_value: None };
         if found.row.intact_row.is_none()
             && let RowInfo::MetadataOnly(info) = row::read_info(columns, key)?
         {
@@ -88,11 +95,8 @@ fn find_with_query(
                 columns.get::<_, i64>(RECORD_COLUMN_COUNT).ok().map(|id| (info, id));
         }
         Ok(found)
-    });
-    found.optional()
-}
+    }
 
-impl FoundRow {
     /// Returns the unverified length of the value that [`Self::load`] will read.
     pub(crate) fn unread_bytes(&self) -> Option<usize> {
         self.unread_value.as_ref().map(|(info, _)| VALUE_BYTES_CEILING.min(info.bytes as usize))
@@ -111,7 +115,7 @@ impl FoundRow {
         Ok(LoadedRow { intact_row, ..self.row })
     }
 
-    fn verify(self, conn: &Connection, key: &Key) -> rusqlite::Result<LoadedRow> {
+    pub(super) fn verify(self, conn: &Connection, key: &Key) -> rusqlite::Result<LoadedRow> {
         let Some((info, id)) = self.unread_value else { return Ok(self.row) };
         let record = build_record(info, Bytes::new());
         let is_intact = large_value_matches_record(conn, id, key, &record)?;

@@ -9,8 +9,7 @@
 
 use a3_types::limits::HUGE_VALUE_BYTES_MIN;
 use a3_types::{
-    Content, ContentType, Hlc, Key, NodeNum, Record, RecordInfo, RecordSummary, Slot, Version,
-    WriterId,
+    Content, ContentType, Hlc, Key, Record, RecordInfo, RecordSummary, Slot, Version, WriterId,
 };
 use rusqlite::types::ValueRef;
 use rusqlite::{
@@ -125,12 +124,12 @@ pub(crate) const SCAN_SLOT_ASC_AND_DESC: [&str; 2] = [
 
 pub(crate) const SELECT_ALL_HINTS: &str =
     select_records!(", r.key, r.slot FROM hints r LEFT JOIN large_values l ON l.id = r.large");
-pub(crate) const SELECT_HINT: &str = select_records!(
-    ", r.counted, r.kept_at_ms FROM hints r LEFT JOIN large_values l ON l.id = r.large \
+pub(crate) const SELECT_HINT: &str = select_unless_large!(
+    ", l.id, r.counted, r.kept_at_ms FROM hints r LEFT JOIN large_values l ON l.id = r.large \
      WHERE r.target = ?1 AND r.slot = ?2 AND r.key = ?3"
 );
-pub(crate) const SCAN_HINTS: &str = select_records!(
-    ", r.counted, r.kept_at_ms, r.slot, r.key FROM hints r \
+pub(crate) const SCAN_HINTS: &str = select_unless_large!(
+    ", l.id, r.counted, r.kept_at_ms, r.slot, r.key FROM hints r \
      LEFT JOIN large_values l ON l.id = r.large \
      WHERE r.target = ?1 AND (r.slot, r.key) > (?2, ?3) ORDER BY r.slot, r.key"
 );
@@ -351,35 +350,6 @@ pub(crate) fn summary_if_large(
     let RecordInfo { version, written, tombstone, checksum, expires_at_ms, .. } = info;
     let live = expires_at_ms.is_none_or(|at| at > now.ms());
     Some(RecordSummary { version, written, live, tombstone, checksum })
-}
-
-/// A row of the `hints` table: a record, whether it counted toward a quorum, and when it was
-/// stored.
-pub(crate) struct LoadedHint {
-    pub(crate) row: LoadedRow,
-    pub(crate) counts_toward_quorum: bool,
-    pub(crate) stored_at_ms: u64,
-}
-
-impl LoadedHint {
-    pub(crate) fn from_row(row: &Row<'_>, key: &Key) -> rusqlite::Result<Self> {
-        Ok(Self {
-            row: LoadedRow::from_row(row, key)?,
-            counts_toward_quorum: row.get_ref(RECORD_COLUMN_COUNT)?.as_i64().is_ok_and(|n| n != 0),
-            stored_at_ms: row.get_ref(RECORD_COLUMN_COUNT + 1)?.as_i64().map_or(0, |ms| ms as u64),
-        })
-    }
-}
-
-pub(crate) fn load_hint(
-    select: &mut CachedStatement<'_>,
-    target: NodeNum,
-    slot: Slot,
-    key: &Key,
-) -> rusqlite::Result<Option<LoadedHint>> {
-    select
-        .query_row(params![target.0, slot.0, key.as_bytes()], |row| LoadedHint::from_row(row, key))
-        .optional()
 }
 
 /// The columns of a record that is about to be written.

@@ -105,6 +105,56 @@ fn damaged_hint_is_not_served_and_is_deleted() {
 }
 
 #[test]
+fn large_hints_are_replaced_read_and_deleted_with_their_values() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open(dir.path());
+    let conn = rusqlite::Connection::open(dir.path().join("a3.db")).unwrap();
+
+    for length in [65_536, 65_537, 1_000_000] {
+        for hlc in [1, 3, 2] {
+            call(&*store, hint(2, "a", hlc, vec![hlc as u8; length], true));
+        }
+        let newest = vec![3; length];
+
+        let request = ReplicaRequest::Read { key: key("a"), part: ReadPart::Record, hints: true };
+        assert!(value_of(call(&*store, request)).unwrap() == newest);
+        let listed = wait(store.hints(NodeNum(2), None, 10)).remove(0);
+        assert!(listed.record == record(&listed.key, 3, Content::value(newest)));
+        assert!(listed.counted);
+
+        let delivered = (listed.target, listed.slot, listed.key, version(3));
+        wait(store.delete_delivered_hints(vec![delivered]));
+        assert_eq!(totals(&store, 2).bytes, 0);
+        assert!(!conn.prepare("SELECT id FROM large_values").unwrap().exists([]).unwrap());
+    }
+}
+
+#[test]
+fn damaged_large_hint_is_not_served_and_can_be_replaced() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open(dir.path());
+    let conn = rusqlite::Connection::open(dir.path().join("a3.db")).unwrap();
+    let value = vec![1; 100_000];
+    let store_hint = || call(&*store, hint(2, "a", 1, value.clone(), true));
+    let read_hint = || {
+        call(&*store, ReplicaRequest::Read { key: key("a"), part: ReadPart::Record, hints: true })
+    };
+    store_hint();
+
+    for damage in [
+        "UPDATE large_values SET value = zeroblob(100000)",
+        "UPDATE large_values SET value = x'01'",
+        "DELETE FROM large_values",
+    ] {
+        conn.execute(damage, []).unwrap();
+        assert!(read_hint() == ReplicaReply::Refused(Refusal::Damaged), "{damage}");
+
+        store_hint();
+        assert!(value_of(read_hint()).unwrap() == value, "{damage}");
+    }
+}
+
+#[test]
 fn totals_are_exact_after_a_restart_and_during_a_recount() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
