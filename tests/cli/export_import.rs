@@ -12,7 +12,10 @@ type RecordedRequest = (String, String, Vec<u8>);
 /// Starts a server that gives every request the same response, after reading its body if `reads_body` is
 /// set. Returns the server's address and the requests that it receives.
 #[expect(clippy::disallowed_methods, reason = "a server for this test alone, outside any node")]
-fn start_server(answer: Vec<u8>, reads_body: bool) -> (String, Receiver<RecordedRequest>) {
+pub(crate) fn start_server(
+    answer: Vec<u8>,
+    reads_body: bool,
+) -> (String, Receiver<RecordedRequest>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let (sender, requests) = channel();

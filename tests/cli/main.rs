@@ -17,7 +17,6 @@ mod terminal;
 mod wrapped;
 
 use std::collections::BTreeMap;
-use std::io::{Read as _, Write as _};
 use std::net::TcpListener;
 use std::process::Output;
 
@@ -342,15 +341,8 @@ fn oversized_value_is_read_only_until_no_node_would_accept_it() {
 }
 
 /// Uploads a large value to a node that sends `reply` and closes the connection partway through.
-#[expect(clippy::disallowed_methods, reason = "a server for this test alone, outside any node")]
 fn interrupted_put(reply: Vec<u8>) -> (i32, String, String) {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let address = listener.local_addr().unwrap().to_string();
-    std::thread::spawn(move || {
-        let (mut stream, _) = listener.accept().unwrap();
-        stream.read_exact(&mut vec![0; 4096]).unwrap();
-        stream.write_all(&reply).unwrap();
-    });
+    let (address, _requests) = export_import::start_server(reply, false);
     let file = tempfile::NamedTempFile::new().unwrap();
     file.as_file().set_len(16 << 20).unwrap();
 
