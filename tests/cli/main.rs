@@ -325,6 +325,9 @@ fn listing_stops_when_its_reader_is_gone() {
     assert_eq!(node.requests().len(), 1);
 }
 
+/// On a busy machine, a large upload takes longer than the default timeout.
+const UPLOAD_TIMEOUT: &str = "--timeout=60s";
+
 #[test]
 fn oversized_value_is_read_only_until_no_node_would_accept_it() {
     let (sender, sizes) = std::sync::mpsc::channel();
@@ -335,7 +338,7 @@ fn oversized_value_is_read_only_until_no_node_would_accept_it() {
     let file = tempfile::NamedTempFile::new().unwrap();
     file.as_file().set_len(200 << 20).unwrap();
 
-    node.run(&["put", "k", &format!("@{}", file.path().display())]);
+    node.run(&["put", "k", &format!("@{}", file.path().display()), UPLOAD_TIMEOUT]);
 
     assert_eq!(sizes.try_iter().max(), Some((64 << 20) + 1));
 }
@@ -346,7 +349,7 @@ fn interrupted_put(reply: Vec<u8>) -> (i32, String, String) {
     let file = tempfile::NamedTempFile::new().unwrap();
     file.as_file().set_len(16 << 20).unwrap();
 
-    run(&["put", "k", &format!("@{}", file.path().display()), "--host", &address])
+    run(&["put", "k", &format!("@{}", file.path().display()), "--host", &address, UPLOAD_TIMEOUT])
 }
 
 #[test]
