@@ -22,6 +22,7 @@ COMMITS = {
     "0.6.0": "8385490",
     "0.7.0": "2d9cebf",
     "0.8.0": "d5e6505",
+    "0.9.0": "7628f94",
 }
 RELEASED = pathlib.Path(ROOT, "tests", "released")
 
