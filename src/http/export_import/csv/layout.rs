@@ -129,6 +129,7 @@ impl CsvLayout {
             };
 
             check_title_lines(&titles, separator, line_number)?;
+            check_encoding(row, separator, line_number)?;
             let columns =
                 parse_columns(&cells, line_number, key_columns.is_some()).map_err(|problem| {
                     if line_length(start).is_some() {
@@ -258,8 +259,14 @@ fn parse_sep_directive(line: &[u8]) -> Option<u8> {
     }
 }
 
-/// Stops after one cell more than [`CELLS_MAX`], which shows that the line is too wide.
+/// Tolerates any encoding, because the line may be only a title.
 fn split_cells(line: &[u8], separator: u8) -> Vec<String> {
+    let cells = split_raw_cells(line, separator);
+    cells.iter().map(|cell| String::from_utf8_lossy(cell).into_owned()).collect()
+}
+
+/// Stops after one cell more than [`CELLS_MAX`], which shows that the line is too wide.
+fn split_raw_cells(line: &[u8], separator: u8) -> Vec<Vec<u8>> {
     let row = [line, b"\n"].concat();
     let mut text = vec![0; row.len()];
     let mut ends = vec![0; row.len().min(CELLS_MAX + 1)];
@@ -268,7 +275,21 @@ fn split_cells(line: &[u8], separator: u8) -> Vec<String> {
 
     let offsets = [0].into_iter().chain(ends.iter().copied());
     let cells = offsets.zip(&ends[..count]);
-    cells.map(|(begin, end)| String::from_utf8_lossy(&text[begin..*end]).into_owned()).collect()
+    cells.map(|(begin, end)| text[begin..*end].to_vec()).collect()
+}
+
+/// Checks that the column names are UTF-8, because a table stores them in every row.
+fn check_encoding(header: &[u8], separator: u8, line: u64) -> Result<(), Problem> {
+    let cells = split_raw_cells(header, separator);
+    match cells.iter().find(|cell| std::str::from_utf8(cell).is_err()) {
+        Some(cell) => Err(not_utf8_error(&String::from_utf8_lossy(cell), line)),
+        None => Ok(()),
+    }
+}
+
+fn not_utf8_error(column: &str, line: u64) -> Problem {
+    let reason = format!("not UTF-8 in line {line}; save the file as UTF-8");
+    Problem::bad_fields(vec![BadParameter { name: excerpt(column), reason }])
 }
 
 fn is_key_column(cell: &str) -> bool {
@@ -356,6 +377,11 @@ fn missing_header_error(lines: &[(u64, &[u8])], key_columns: Option<&KeyColumns>
 
     let actual = format!("line {number} is {:?}", excerpt(&String::from_utf8_lossy(line)));
     if let Some(name) = key_columns.and_then(|key_columns| key_columns.missing_from(&cells)) {
+        // The column may be there, with its accents in another encoding.
+        if !name.is_ascii() && std::str::from_utf8(line).is_err() {
+            return not_utf8_error(name, *number);
+        }
+
         let reason = format!("column not found; {actual}");
         return Problem::bad_fields(vec![BadParameter { name: excerpt(name), reason }]);
     }

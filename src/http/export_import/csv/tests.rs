@@ -170,6 +170,34 @@ fn cells_that_would_be_lost_are_refused() {
 }
 
 #[test]
+fn header_must_be_utf8_but_a_title_need_not() {
+    let detect = |body: &[u8], key_column: &str| {
+        let key_columns = KEY_COLUMNS.read(key_column.as_bytes()).unwrap();
+        CsvLayout::detect(body, true, Some(&key_columns))
+    };
+
+    for (body, key_column, line) in [
+        (&b"id;Temp\xe9rature\n1;21\n"[..], "id", 1),
+        (b"id,Cost (\xa3),Cost (\x80)\n1,2,3\n", "id", 1),
+        (b"Title\nid,\"Temp\n\xb0C\"\n1,21\n", "id", 2),
+        (b"Num\xe9ro;name\n1;Ada\n", "Num\u{e9}ro", 1),
+    ] {
+        let problem = detect(body, key_column).unwrap_err();
+        let advice = format!("not UTF-8 in line {line}; save the file as UTF-8");
+        assert!(problem.detail().ends_with(&advice), "{}", problem.detail());
+    }
+
+    for (body, second_column) in [
+        (&b"Relev\xe9s\nid;name\n1;Ada\n"[..], "name"),
+        (b"sep=\xa7\nid\xa7name\n1\xa7Ada\n", "name"),
+        ("id;Temp\u{fffd}rature\n1;21\n".as_bytes(), "Temp\u{fffd}rature"),
+    ] {
+        let layout = detect(body, "id").unwrap().unwrap();
+        assert_eq!(layout.columns[1].as_deref(), Some(second_column));
+    }
+}
+
+#[test]
 fn first_key_keeps_its_byte_order_mark() {
     let row = first_row("key,value\n\u{feff}a,1\n".as_bytes()).unwrap();
     assert_eq!(row.key.as_deref(), Some("\u{feff}a"));
