@@ -11,7 +11,7 @@ use std::process::ExitCode;
 use a3_types::Slot;
 use serde_json::json;
 
-use crate::config::ConfigError;
+use crate::config::{ConfigError, check_new_directory};
 use crate::rest::problem::ProblemBody;
 use crate::rest::states::WriteOutcome;
 
@@ -97,6 +97,12 @@ pub(super) const UNKNOWN_OUTCOME_TOPIC: &str = "outcome";
 impl CliError {
     pub(super) fn for_path(path: &Path, error: impl Display) -> Self {
         CliError::Failed(format!("{}: {error}", path.display()))
+    }
+
+    /// Refuses to create a directory whose path a shell should have expanded.
+    pub(super) fn check_new_directory(path: &Path) -> Result<(), Self> {
+        check_new_directory(path)
+            .map_err(|problem| CliError::Usage(format!("{} {problem}", path.display())))
     }
 
     fn code(&self) -> u8 {

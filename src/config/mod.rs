@@ -8,6 +8,7 @@
 //! Caveat: an empty environment variable is treated as unset, because Docker Compose files often
 //! produce empty variables.
 
+mod directory;
 mod fields;
 mod file;
 mod nearest;
@@ -21,6 +22,7 @@ mod doc;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use directory::check_new_directory;
 pub use fields::{Config, Durability, LogFormat};
 pub use raw::{ConfigSources, Origin, RawConfig, RawSetting};
 use table::Setting;

@@ -11,7 +11,7 @@ use a3_types::units::format_duration;
 
 use super::raw::{Origin, RawConfig};
 use super::reader::SettingReader;
-use super::{Config, ConfigError, table};
+use super::{Config, ConfigError, check_new_directory, table};
 
 /// Validates all settings, individually and in combination.
 ///
@@ -22,6 +22,9 @@ pub fn validate(raw_config: &RawConfig) -> Result<Config, ConfigError> {
     let mut config = reader.read_config();
 
     check_conflicts(&config, &mut reader.problems);
+    if let Err(problem) = check_new_directory(&config.data_dir) {
+        reader.problems.push(format!("DATA_DIR {} {problem}", config.data_dir.display()));
+    }
     if !reader.problems.is_empty() {
         return Err(ConfigError { problems: reader.problems });
     }

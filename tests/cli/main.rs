@@ -198,6 +198,30 @@ fn invalid_settings_exit_with_78_and_start_nothing() {
 }
 
 #[test]
+fn directory_that_was_meant_for_a_shell_is_not_created_but_still_opens() {
+    let dir = tempfile::tempdir().unwrap();
+    let run_in_dir = |arguments: &[&str]| {
+        code_and_output(a3(arguments).current_dir(dir.path()).output().unwrap())
+    };
+
+    for (arguments, expected_code) in [
+        (&["serve", "--data-dir", "~/a3"][..], 78),
+        (&["serve", "--data-dir", "\"/srv/a3\""], 78),
+        (&["dev", "--dir=~/a3"], 2),
+        (&["backup", "~/backups", "--host", &unused_address()], 2),
+    ] {
+        let (code, _, stderr) = run_in_dir(arguments);
+        assert_eq!(code, expected_code, "{stderr}");
+        assert!(stderr.contains("only a shell"), "{stderr}");
+    }
+    assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
+
+    std::fs::create_dir_all(dir.path().join("~/a3")).unwrap();
+    let (code, _, stderr) = run_in_dir(&["config", "--data-dir", "~/a3"]);
+    assert_eq!(code, 0, "{stderr}");
+}
+
+#[test]
 fn config_prints_each_value_with_its_source() {
     let mut command = a3(&["config", "-o", "json", "--weight", "9"]);
     let (code, stdout, stderr) = code_and_output(

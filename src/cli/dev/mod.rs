@@ -205,6 +205,10 @@ impl Dev {
         let lessons = self.lesson.iter().map(|file| lessons::lesson::read(file));
         let lessons = lessons.collect::<Result<_, _>>()?;
 
+        if let Some(dir) = &self.dir {
+            CliError::check_new_directory(dir)?;
+        }
+
         process::warn_if_bind_address_ignored();
         let plan = self.plan()?;
         let dir = plan.dir.clone();

@@ -40,6 +40,8 @@ pub(super) async fn run(
     host: &Host,
     output: Output,
 ) -> Result<(), CliError> {
+    CliError::check_new_directory(dir)?;
+
     let client = Client::new();
     let (cluster_id, is_secured) = identify_cluster(&client, host).await?;
 
