@@ -29,21 +29,21 @@ const WRITE_LEVEL: Level = Level::Quorum;
 const READ_LEVEL: Level = Level::One;
 
 fn main() -> Result<(), KeyError> {
-    println!("{}", story(READ_LEVEL)?);
+    let cluster = Cluster::new(NODES, COPIES);
+    println!("{}", story(cluster, WRITE_LEVEL, READ_LEVEL)?);
     Ok(())
 }
 
-fn story(read_level: Level) -> Result<String, KeyError> {
-    let mut cluster = Cluster::new();
+fn story(mut cluster: Cluster, write_level: Level, read_level: Level) -> Result<String, KeyError> {
     let key = Key::new("drink")?;
     let replicas = cluster.placement(&key).home_replicas();
     cluster.say(format!("The ring puts {key} on {replicas:?}."));
-    cluster.put(&key, "tea", WRITE_LEVEL);
+    cluster.put(&key, "tea", write_level);
 
-    // One replica misses the second write, so a fallback keeps a hint for it.
+    // One replica misses the second write, so another node keeps a hint for it.
     let victim = replicas[0];
     cluster.kill(victim);
-    cluster.put(&key, "coffee", WRITE_LEVEL);
+    cluster.put(&key, "coffee", write_level);
     cluster.restart(victim);
 
     // The hint has not arrived yet. Only a read that asks a second replica can notice that.
@@ -61,6 +61,8 @@ struct Cluster {
     dead_nodes: Vec<NodeNum>,
     /// All nodes share one perfect clock, so no write ever needs a second timestamp.
     now: Hlc,
+    /// The newest version of each key that a client was told is stored. No real node knows this.
+    acknowledged: BTreeMap<Key, Version>,
     transcript: Vec<String>,
 }
 
@@ -76,21 +78,55 @@ struct Hint {
 impl Cluster {
     fn put(&mut self, key: &Key, value: &'static str, level: Level) {
         self.say(format!("\nPUT {key} = {value} at level {level}"));
+        let Some(coordinator) = self.live_node() else {
+            return self.say("  => failed: no node is up");
+        };
+
         self.now = self.now.next();
         let version = Version::plain(self.now, WriterId(1));
         let record = Record::new(key, version, self.now, Content::value(value));
 
         let mut machine = WriteMachine::plain(self.placement(key), level, version);
-        match self.write(&mut machine, key, &record) {
-            WriteState::Met if machine.is_strict() => self.say("  => stored by a strict quorum"),
-            WriteState::Met => self.say("  => stored, but not by a majority of the home replicas"),
-            _ => self.say("  => failed: too few copies"),
+        if self.write(&mut machine, coordinator, key, &record) != WriteState::Met {
+            return self.say("  => failed: too few copies");
+        }
+
+        self.acknowledged.insert(key.clone(), version);
+        if machine.is_strict() {
+            self.say("  => stored by a strict quorum");
+        } else {
+            self.say("  => stored, but not by a majority of the home replicas");
         }
     }
 
-    fn write(&mut self, machine: &mut WriteMachine, key: &Key, record: &Record) -> WriteState {
+    fn write(
+        &mut self,
+        machine: &mut WriteMachine,
+        coordinator: NodeNum,
+        key: &Key,
+        record: &Record,
+    ) -> WriteState {
         let reachability = self.failure_detector();
-        let mut outbox = VecDeque::from_iter(machine.start(&reachability));
+        let requests = machine.start(&reachability);
+        self.send_writes(machine, requests, key, record);
+
+        // A replica gets a hint for what it missed, even if the quorum did not need that copy.
+        if machine.maybe_stored() {
+            let hints = machine.uncounted_hints(coordinator, &reachability);
+            self.send_writes(machine, hints, key, record);
+        }
+        machine.state()
+    }
+
+    fn send_writes(
+        &mut self,
+        machine: &mut WriteMachine,
+        requests: impl IntoIterator<Item = WriteToSend>,
+        key: &Key,
+        record: &Record,
+    ) {
+        let reachability = self.failure_detector();
+        let mut outbox = VecDeque::from_iter(requests);
 
         while let Some(request) = outbox.pop_front() {
             let further_requests = match request {
@@ -105,7 +141,6 @@ impl Cluster {
             };
             outbox.extend(further_requests);
         }
-        machine.state()
     }
 
     fn get(&mut self, key: &Key, coordinator: NodeNum, level: Level) {
@@ -130,9 +165,13 @@ impl Cluster {
             self.say("  the copies differ, so read repair writes the newest one back");
             let holders = machine.up_to_date_nodes();
             let mut repair = WriteMachine::write_back(self.placement(key), level, newest, &holders);
-            self.write(&mut repair, key, newest);
+            self.write(&mut repair, coordinator, key, newest);
         }
-        self.say(format!("  => {}", describe(machine.record())));
+
+        let version = machine.record().map(|record| &record.version);
+        let is_stale = version < self.acknowledged.get(key);
+        let remark = if is_stale { ", a stale read: a newer write was acknowledged" } else { "" };
+        self.say(format!("  => {}{remark}", describe(machine.record())));
     }
 }
 
@@ -190,12 +229,12 @@ impl Cluster {
 
 // Setup and faults.
 impl Cluster {
-    fn new() -> Self {
-        let members = Vec::from_iter((1..=NODES).map(|number| Announcement {
+    fn new(nodes: u16, copies: u8) -> Self {
+        let members = Vec::from_iter((1..=nodes).map(|number| Announcement {
             node: NodeNum(number),
             instance: InstanceId(Uuid::from_u128(number.into())),
-            cluster_size: NODES,
-            rf: COPIES,
+            cluster_size: nodes,
+            rf: copies,
             zone: None,
             weight: 1,
             mesh_address: String::new(),
@@ -209,12 +248,18 @@ impl Cluster {
             hints: Vec::new(),
             dead_nodes: Vec::new(),
             now: Hlc::ZERO,
+            acknowledged: BTreeMap::new(),
             transcript: Vec::new(),
         }
     }
 
     fn placement(&self, key: &Key) -> Arc<Placement> {
         Arc::clone(self.ring.placement(self.ring.token(key).slot()))
+    }
+
+    fn live_node(&self) -> Option<NodeNum> {
+        let mut nodes = self.ring.topology().members.iter().map(|member| member.node);
+        nodes.find(|node| !self.dead_nodes.contains(node))
     }
 
     /// Returns a failure detector that is never wrong. In the server, this takes gossip.
