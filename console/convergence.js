@@ -57,9 +57,12 @@ async function compare(keys) {
   if (keys) named(answer.body.pairs);
 }
 
-function draw({ status, pairs, scrubs }) {
+function draw({ node: own, status, pairs, scrubs }) {
+  // A scrub also has no time if its node did not reply.
+  const hasReplied = node => node === own || pairs.some(({ nodes, reason }) => !reason && nodes.includes(own) && nodes.includes(node));
+  const verified = ({ node, ended_ms: ended }) => (ended ? moment(ended) : hasReplied(node) ? "not since it started" : "unknown");
   replace(parts.said, verdict(status));
-  replace(parts.scrubs, "All rows on disk were last verified: ", ...scrubs.flatMap(({ node, ended_ms: ended }) => [chip(node), " ", ended ? moment(ended) : "not since it started", "  "]));
+  replace(parts.scrubs, "All rows on disk were last verified: ", ...scrubs.flatMap(scrub => [chip(scrub.node), " ", verified(scrub), "  "]));
   if (!pairs.length) return replace(parts.map, empty("There are no copies to compare", "There is one node, or each key has one copy. Add nodes, or raise the replication factor."));
   const { whole, body } = table("Comparison by pair and chunk", ["Pair", ...Array.from({ length: CHUNKS }, (_, chunk) => chunk.toString(16)), "Result"]);
   whole.classList.add("map");

@@ -15,7 +15,7 @@ const FORWARD_ADVICE = "If the cluster is remote, forward each node's port under
 /** @type {{ snapshot: Snapshot, dev: Dev, own: number, redraw: () => void }} */
 export const now = { redraw() {} };
 export const toast = el("p", { class: "notice toast", role: "alert" });
-let received = 0, timer, isMoving = false, selection;
+let received = 0, timer, isMoving = false, selection, homes = [];
 
 /** @param {Snapshot} snapshot */
 export function receive(snapshot) {
@@ -32,8 +32,17 @@ export const amount = (fault, node) => new Map(now.dev.faults[fault]).get(node) 
 /** @param {number} a @param {number} b */
 export const isCut = (a, b) => now.dev.faults.cuts.some(pair => a !== b && pair.includes(a) && pair.includes(b));
 
-/** The node that the fault buttons apply to. At first it is the last, which rarely serves the page. */
-export const selected = () => nodes().find(row => row.node === selection) ?? nodes().at(-1);
+/**
+ * The node that the fault buttons apply to. At first it is a home replica of the shown key, so that
+ * a fault has an effect, and the last of those, which rarely serves the page.
+ */
+export const selected = () => nodes().find(row => row.node === selection) ?? nodes().findLast(row => homes.includes(`n${row.node}`)) ?? nodes().at(-1);
+
+/** @param {string[]} names the home replicas of the shown key */
+export function preselect(names) {
+  homes = names;
+  now.redraw();
+}
 
 /** @param {number} node */
 export function select(node) {

@@ -47,6 +47,8 @@ function actions(row) {
 /** @param {number} at the index of the button */
 function press(at) {
   const [, request] = actions(selected())[at], { node } = request;
+  // The button that ends this fault must stay, even if the page shows another key next.
+  select(node);
   const stopsOwn = node === now.own && ["kill", "pause"].includes(request.do);
   if (stopsOwn) orderAndMove(request);
   else order(request);

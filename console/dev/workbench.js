@@ -8,7 +8,7 @@ import { placement } from "../api.js";
 import { button, choice, el, follow, panel, text } from "../dom.js";
 import { listed } from "../format.js";
 import { shown } from "../names.js";
-import { nodePicker, now, order } from "./control.js";
+import { nodePicker, now, order, preselect } from "./control.js";
 import * as faults from "./faults.js";
 import * as picture from "./picture.js";
 import { Player } from "./player.js";
@@ -77,7 +77,9 @@ export class Workbench {
     if (!this.#key || wanted === this.#placed) return;
     this.#placed = wanted;
     const { body, problem } = await placement(this.#key);
-    if (wanted === this.#placed) text(this.#replicas, problem?.detail ?? `Home replicas: ${listed(body.home_replicas)}`);
+    if (wanted !== this.#placed) return;
+    text(this.#replicas, problem?.detail ?? `Home replicas: ${listed(body.home_replicas)}`);
+    if (!problem) preselect(body.home_replicas);
   }
 
   /** @param {"GET" | "PUT" | "DELETE"} method */

@@ -524,6 +524,31 @@ def test_timeline() -> None:
         browser.check_quiet(dev.url(1))
 
 
+def test_first_experiment() -> None:
+    """With two copies, the preselected node has one. Once it is cut off, Healing claims nothing about its rows."""
+    with dev_cluster("--rf", "2") as dev, browsing() as browser:
+        page = opened(browser, dev.url(1))
+
+        def homes(key: str) -> list[str]:
+            return sorted(page.request.get(f"{dev.url(1)}/cluster/placement?key={key}").json()["home_replicas"])
+
+        key = next(key for key in map(str, range(1000)) if homes(key) == ["n1", "n2"])
+        page.get_by_role("textbox", name="Key", exact=True).fill(key)
+        page.keyboard.press("Enter")
+        picker = page.get_by_role("combobox", name="Selected node")
+        wait_until("a home replica is preselected", lambda: picker.input_value() == "2", DEADLINE)
+
+        press(page, "Cut off")
+        page.get_by_role("button", name="Reconnect").wait_for()
+        request(page, "Put")
+        drawn(page, "as a hint for n2").first.wait_for(state="attached")
+        screenshot(page, "first-experiment.png")
+
+        go(page, "healing")
+        page.get_by_text(re.compile("last verified: .* n2 unknown +n3 (?!unknown)")).wait_for()
+        screenshot(page, "first-experiment-healing.png")
+
+
 def test_long_timeline() -> None:
     """A long timeline stays legible, can jump to an anomaly that is out of view, and can show all events."""
     with dev_cluster("--rf", str(NODES)) as dev, browsing(refusing="/dev") as browser:
