@@ -106,8 +106,10 @@ class UndiciConnections {
     const reset = () => connection.reset();
     signal.addEventListener("abort", reset);
 
+    // Before Node.js 20.10, a reset beneath TLS does not end the response, so undici needs the
+    // signal too. Its listener runs after ours, and cannot close the socket before the reset.
     const { statusCode, headers, body } = await connection.client.request(
-      /** @type {any} */ (request),
+      /** @type {any} */ ({ ...request, signal }),
     );
     body.on("error", () => {}); // A stream may be reset before anyone reads it.
 
