@@ -66,10 +66,15 @@ class Request:
     """The deadline of the last attempt that may still be in transit."""
 
 
+def text_of(value: object) -> str:
+    """Like `str`, but returns the content of a member of a string `Enum`, rather than its name."""
+    return str.__str__(value) if isinstance(value, str) else str(value)
+
+
 def target(path: str, **query: object) -> str:
     for name, value in query.items():
         if value is not None:
-            text = quote(str(value), safe="", errors="surrogateescape")
+            text = quote(text_of(value), safe="", errors="surrogateescape")
             path += f"{'&' if '?' in path else '?'}{name}={text}"
     return path
 
@@ -168,7 +173,7 @@ def header(name: str, text: str) -> str:
     check_type(name, text, str)
     if not (text.isascii() and text.isprintable()):
         raise BadValue(f"{name} must be visible ASCII", 400, "bad-request")
-    return text
+    return text_of(text)
 
 
 def key_bytes(key: str) -> bytes:

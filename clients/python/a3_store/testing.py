@@ -18,6 +18,7 @@ from typing import Any
 import a3_store
 from a3_store._program import find_binary
 from a3_store._redirects import Redirect
+from a3_store._requests import text_of
 
 __all__ = ["Cluster", "ClusterError", "Fault", "Timeline"]
 
@@ -228,7 +229,7 @@ class Cluster:
     def run(self, *arguments: object) -> str:
         """Runs an `a3` command on this cluster, as in `run("status")`, and returns its output."""
         self._commands.append(
-            f"{time.monotonic() - self._started_at:5.1f} s  a3 {' '.join(map(str, arguments))}"
+            f"{time.monotonic() - self._started_at:5.1f} s  a3 {' '.join(map(text_of, arguments))}"
         )
         result = self._a3(*arguments)
         if result.returncode:
@@ -302,7 +303,7 @@ class Cluster:
 
     def _a3(self, *arguments: object) -> "subprocess.CompletedProcess[str]":
         return subprocess.run(
-            [self._binary, *map(str, arguments)],
+            [self._binary, *map(text_of, arguments)],
             env={**self._base_env, **self.env},
             stdin=subprocess.DEVNULL,
             capture_output=True,
