@@ -52,10 +52,36 @@ const NAMES = new Map(
 
 const closedError = () => new StoreError("the client was closed", 0, "closed");
 
+const MAY_BE_APPLIED = ". The write may have been applied nevertheless";
+
+/**
+ * Node.js prints an error's stack, which has its own copy of the message.
+ * @param {Error} error
+ * @param {string} text
+ */
+function appendToMessage(error, text) {
+  const message = error.message + text;
+  error.stack = error.stack?.replace(error.message, () => message);
+  error.message = message;
+}
+
+/**
+ * Records the outcome of a whole call. Its error may come from a retry that was refused, and must
+ * not read as if nothing had been written.
+ * @param {StoreError} error
+ * @param {boolean} mayBeApplied
+ */
+function withOutcome(error, mayBeApplied) {
+  error.mayBeApplied ||= mayBeApplied;
+  if (error.mayBeApplied && !error.message.includes(MAY_BE_APPLIED))
+    appendToMessage(error, MAY_BE_APPLIED);
+  return error;
+}
+
 /**
  * @param {unknown} error
  * @returns {error is StoreError}
  */
 const isTransient = (error) => error instanceof StoreError && error.isTransient;
 
-module.exports = { ConditionFailed, LockLost, OutOfRange, StoreError, closedError, isTransient };
+module.exports = { ConditionFailed, LockLost, OutOfRange, StoreError, appendToMessage, closedError, isTransient, withOutcome };

@@ -1,7 +1,7 @@
 // Requests for many keys: batches and listings.
 "use strict";
 
-const { StoreError } = require("./errors.js");
+const { StoreError, withOutcome } = require("./errors.js");
 const rest = require("./rest.js");
 
 /** @import { Consistency, Entry } from "./shapes.js" */
@@ -90,7 +90,7 @@ async function batch(transport, operations, sendOptions) {
       batchSizeMax = Math.min(2 * batchSizeMax, KEYS_MAX);
     }
   } catch (error) {
-    if (error instanceof StoreError) error.mayBeApplied ||= isWrite && results.some(isDone);
+    if (error instanceof StoreError) throw withOutcome(error, isWrite && results.some(isDone));
     throw error;
   }
   return results;

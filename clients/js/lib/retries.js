@@ -2,7 +2,7 @@
 // of its address.
 "use strict";
 
-const { StoreError } = require("./errors.js");
+const { StoreError, withOutcome } = require("./errors.js");
 const { isRefusal } = require("./rest.js");
 
 const ROUTES_MAX = 20_000;
@@ -177,7 +177,7 @@ class Attempts {
       (error.code === "unknown" ||
         ["needs-token", "needs-https", "unknown-host"].includes(error.code));
     if (!(error.isTransient || isWrongAddress(error) || mayBeMisrouted))
-      throw Object.assign(error, { mayBeApplied });
+      throw withOutcome(error, mayBeApplied);
 
     nodes.onFailure(node, error, now);
     if (!this.#bestError || helpfulness(error) >= helpfulness(this.#bestError))
@@ -191,7 +191,7 @@ class Attempts {
       this.#unusableNodes.length === nodes.count ||
       this.#isLongOutage(error)
     )
-      throw Object.assign(this.#bestError, { mayBeApplied });
+      throw withOutcome(this.#bestError, mayBeApplied);
 
     this.#failures[node] = (this.#failures[node] ?? 0) + (error.status ? 1 : 2);
     this.node = this.#isRouted ? nodes.defaultNode : nodes.next(node, now, this.#failures);
@@ -206,7 +206,7 @@ class Attempts {
     if (now < this.#deadline) return;
     const error =
       this.#bestError ?? new StoreError("timed out while earlier calls got no response");
-    throw Object.assign(error, { mayBeApplied: this.mayBeApplied });
+    throw withOutcome(error, this.mayBeApplied);
   }
 
   /**

@@ -2,7 +2,7 @@
 "use strict";
 
 const check = require("./check.js");
-const { ConditionFailed, StoreError } = require("./errors.js");
+const { ConditionFailed, StoreError, withOutcome } = require("./errors.js");
 const { Lease, elect } = require("./lock.js");
 const { batch, entries, pages, readMany } = require("./many.js");
 const { toBase64, toBytes } = require("./platform.js");
@@ -223,7 +223,7 @@ class Store {
     const entry = await this.#get(key, {
       consistency: "linearizable",
       timeout: options.timeout,
-    }).catch((error) => Promise.reject(Object.assign(error, { mayBeApplied: true })));
+    }).catch((error) => Promise.reject(withOutcome(error, true)));
     return entry?.json();
   }
 
@@ -374,7 +374,7 @@ class Store {
         count += items.length;
       }
     } catch (error) {
-      if (error instanceof StoreError && count) error.mayBeApplied = true;
+      if (error instanceof StoreError) throw withOutcome(error, count > 0);
       throw error;
     }
     return count;

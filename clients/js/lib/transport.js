@@ -1,7 +1,7 @@
 // Sends requests to a cluster, following the retry policy in retries.js.
 "use strict";
 
-const { StoreError, closedError } = require("./errors.js");
+const { StoreError, appendToMessage, closedError, withOutcome } = require("./errors.js");
 const { Link } = require("./link.js");
 const { TIMED_OUT } = require("./platform.js");
 const rest = require("./rest.js");
@@ -356,7 +356,7 @@ class Transport {
         link.heldWrites.hold(writtenKeys, abandonedUntil);
       if (ticket) link.heldWrites.leave(ticket, hasSucceeded);
     }
-    throw Object.assign(closedError(), { mayBeApplied: Boolean(writtenKeys) });
+    throw withOutcome(closedError(), Boolean(writtenKeys));
   }
 
   /**
@@ -388,10 +388,8 @@ const mayArriveLate = (error) =>
 function explainSlowUpload(error, { body = "" }) {
   if (body.length < LARGE_BODY_BYTES || ![0, 408].includes(error.status)) return;
 
-  const message =
-    error.message + ". If the upload is too slow for one attempt, raise attemptTimeout and timeout";
-  error.stack = error.stack?.replace(error.message, () => message);
-  error.message = message;
+  const advice = ". If the upload is too slow for one attempt, raise attemptTimeout and timeout";
+  appendToMessage(error, advice);
 }
 
 /**

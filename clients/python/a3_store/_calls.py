@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from . import _batches, _locks
 from . import _requests as requests
 from ._clock import monotonic
-from ._errors import ConditionFailed, StoreError
+from ._errors import ConditionFailed, StoreError, set_outcome
 from ._reads import Listing, read, read_many
 from ._requests import (
     Callback,
@@ -173,7 +173,7 @@ class Calls:
         try:
             entry = await self.get(key, consistency="linearizable")
         except StoreError as error:
-            error.may_be_applied = True
+            set_outcome(error, may_be_applied=True)
             raise
         return entry.json() if entry else None
 
@@ -312,7 +312,7 @@ class Calls:
                 )
             versions |= await self._write_many(operations, level, on_receipt)
         except StoreError as error:
-            error.may_be_applied |= bool(versions)
+            set_outcome(error, may_be_applied=error.may_be_applied or bool(versions))
             raise
         return {key: versions[key] for key in values}
 
@@ -335,7 +335,7 @@ class Calls:
                 await self._delete_many(keys, level, on_receipt)
                 count += len(keys)
         except StoreError as error:
-            error.may_be_applied |= count > 0
+            set_outcome(error, may_be_applied=error.may_be_applied or count > 0)
             raise
         return count
 

@@ -4,6 +4,8 @@ import logging
 
 log = logging.getLogger("a3_store")
 
+_MAY_BE_APPLIED = ". The write may have been applied nevertheless"
+
 
 class StoreError(Exception):
     """A failed request.
@@ -70,3 +72,14 @@ class NotJson(TypeError, ValueError):
 
 def closed_error() -> StoreError:
     return StoreError("the client was closed", code="closed")
+
+
+def set_outcome(error: StoreError, *, may_be_applied: bool) -> None:
+    """Records the outcome of a whole call.
+
+    Its error may come from a retry that was refused, and must not read as if nothing had been
+    written.
+    """
+    error.may_be_applied = may_be_applied
+    if may_be_applied and _MAY_BE_APPLIED not in str(error):
+        error.args = (f"{error}{_MAY_BE_APPLIED}",)

@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 from . import _redirects
 from ._clock import monotonic
-from ._errors import StoreError, closed_error, log
+from ._errors import StoreError, closed_error, log, set_outcome
 from ._io import Io, Job, Signal, T
 from ._requests import Callback, Request, check_callback, new_id, target
 from ._responses import Json, Response
@@ -148,7 +148,7 @@ class Transport:
                     await self.io.wait(stop, timeout=delay)
             raise closed_error()
         except StoreError as error:
-            error.may_be_applied = request.may_be_applied
+            set_outcome(error, may_be_applied=request.may_be_applied)
             if was_slow:
                 _explain_slow_attempt(error, request)
             raise
