@@ -55,7 +55,12 @@ parameters! {
 /// - `add`, to increment a counter. The receipt contains the new total.
 /// - A JSON merge patch (RFC 7396) as the body. A missing key is treated as `{}`. The receipt
 ///   contains the new value.
-/// - `ttl` alone, to change the expiration time. A missing key returns 404.
+/// - `ttl` with the body `null` or no body, to change the expiration time. A missing key returns
+///   404.
+///
+/// If your client sends `{}` for a missing body, as typescript-axios does, pass `null` to change
+/// the expiration time. With `{}`, `ttl` only creates a missing key: an existing object keeps its
+/// expiration time, and any other value returns 409.
 ///
 /// Every update is linearizable and creates a new version. Increments and merges preserve the
 /// expiration time. Conditions and `Idempotency-Key` work as they do for PUT, so an increment with
@@ -66,8 +71,8 @@ parameters! {
     request_body(
         content = serde_json::Value,
         description = "The merge patch, usually an object. Any other JSON replaces the value. To \
-            use `add` or change only the TTL, send `null`, or omit the body and its content type.",
-        content_type = "application/merge-patch+json", example = json!({}),
+            use `add` or change only the TTL, send `null` or no body.",
+        content_type = "application/merge-patch+json", example = json!({"dark": true}),
     ),
     responses(
         (
@@ -110,11 +115,9 @@ pub(super) async fn patch(State(api): Api, request: Request) -> Result<Response,
     let buffered = api.body_budget.read_value(&client, &key, body).await?;
     check_digests(&parts.headers, &buffered.bytes).await?;
 
-    // Generated clients cannot omit the body, and send `null` in its place.
     let has_edit_in_query = query.has("add") || query.has("ttl");
-    let is_placeholder = has_edit_in_query && buffered.bytes.trim_ascii() == b"null";
-    let has_body = !is_placeholder && !buffered.bytes.is_empty();
-    let is_patch = !is_placeholder && is_merge_patch(&parts.headers, &buffered.bytes);
+    let has_body = !buffered.bytes.is_empty();
+    let is_patch = is_merge_patch(&parts.headers, &buffered.bytes);
 
     let addition =
         parse_addition(params.add, params.min, params.max).unwrap_or_else(|(name, reason)| {
@@ -133,32 +136,51 @@ pub(super) async fn patch(State(api): Api, request: Request) -> Result<Response,
     query.finish()?;
 
     let ttl = params.ttl.flatten();
-    let bad_request = |detail| Err(Problem::new(Code::BadRequest, detail));
-    let edit = match (addition, has_body, is_patch) {
-        (Some(addition), false, _) => Edit::Update { update: Update::Add(addition), ttl },
-        (Some(_), true, _) => {
-            return bad_request("a PATCH with the add parameter must not have a body");
+    let has_ttl = params.ttl.is_some();
+    let edit = match (addition, BodyKind::of(&buffered.bytes)) {
+        (Some(_), BodyKind::Other) => {
+            let detail = "a PATCH with the add parameter must not have a body";
+            return Err(Problem::new(Code::BadRequest, detail));
         }
-        (None, false, false) => Edit::Touch { ttl },
-        (None, false, true) => {
-            return bad_request(
-                "the patch is empty; to change only the expiry time, omit the Content-Type header \
-                 or send null",
-            );
+        (Some(addition), _) => Edit::Update { update: Update::Add(addition), ttl },
+        (None, BodyKind::Blank) if has_ttl => Edit::Touch { ttl },
+        (None, _) if !is_patch => return Err(Problem::from_code(Code::UnsupportedPatch)),
+        (None, _) if !has_body => {
+            let detail = "the patch is empty; send JSON, or the parameter add or ttl";
+            return Err(Problem::new(Code::BadRequest, detail));
         }
-        (None, true, false) => return Err(Problem::from_code(Code::UnsupportedPatch)),
-        (None, true, true) => {
+        (None, body_kind) => {
             reject_content_encoding(&parts.headers)?;
-            Edit::Update {
-                update: parse_merge(buffered.bytes.clone(), &key, &api.body_budget)?,
-                ttl,
-            }
+
+            // `{}` with a TTL gets or creates an object. But it may also be a placeholder, so it
+            // must not replace anything else. Only the proposer can check that atomically.
+            let needs_object = has_ttl && body_kind == BodyKind::EmptyObject;
+            let update = parse_merge(buffered.bytes.clone(), needs_object, &key, &api.body_budget)?;
+            Edit::Update { update, ttl }
         }
     };
 
-    let has_ttl = params.ttl.is_some();
     let write = WriteRequest { key, conditions, method: &parts.method, edit, has_ttl };
     write.respond(&api, &parts, params.consistency, params.timeout).await
+}
+
+/// Generated clients cannot omit a body, so they send a placeholder that names no field.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum BodyKind {
+    /// Nothing, or `null`.
+    Blank,
+    EmptyObject,
+    Other,
+}
+
+impl BodyKind {
+    fn of(body: &[u8]) -> Self {
+        match body.trim_ascii() {
+            b"" | b"null" => Self::Blank,
+            [b'{', fields @ .., b'}'] if fields.trim_ascii().is_empty() => Self::EmptyObject,
+            _ => Self::Other,
+        }
+    }
 }
 
 /// Combines the `add`, `min` and `max` parameters. Returns `None` if all three are absent.
@@ -186,7 +208,12 @@ pub(super) fn parse_addition(
 ///
 /// # Errors
 /// Fails if the patch is too long, is not JSON, or is nested too deeply.
-pub(super) fn parse_merge(patch: Bytes, key: &Key, bodies: &BodyBudget) -> Result<Update, Problem> {
+pub(super) fn parse_merge(
+    patch: Bytes,
+    needs_object: bool,
+    key: &Key,
+    bodies: &BodyBudget,
+) -> Result<Update, Problem> {
     bodies.check_value(key, &patch)?;
     if patch.len() > MERGE_BYTES_MAX {
         let detail = format!("a patch can be at most {MERGE_BYTES_MAX} bytes long");
@@ -194,7 +221,8 @@ pub(super) fn parse_merge(patch: Bytes, key: &Key, bodies: &BodyBudget) -> Resul
     }
 
     let patch = MergePatch::new(patch)
-        .map_err(|error| Problem::new(Code::BadRequest, error.to_string()))?;
+        .map_err(|error| Problem::new(Code::BadRequest, error.to_string()))?
+        .with_needs_object(needs_object);
     Ok(Update::Merge { patch, bytes_max: bodies.limit_for(key).min(MERGE_BYTES_MAX) })
 }
 

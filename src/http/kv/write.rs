@@ -7,9 +7,11 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use a3_node::kv::request::{ConditionalPut, Edit, Failure, Put, Receipt, Write};
+use a3_node::kv::request::{
+    ConditionalPut, Edit, Failure, FailureKind, Outcome, Put, Receipt, Write,
+};
 use a3_types::limits::SMALL_VALUE_BYTES_MAX;
-use a3_types::{Key, Level, PrefixRules, Record, Ttl};
+use a3_types::{Key, Level, PrefixRules, Record, Ttl, Update, UpdateError};
 use axum::http::Method;
 use axum::http::request::Parts;
 use axum::response::Response;
@@ -19,12 +21,15 @@ use super::read::look_up;
 use super::recording::RecordedOperation;
 use super::timeout::{Scope, default_timeout};
 use super::write_kind::WriteKind;
-use crate::http::problem::Problem;
+use crate::http::problem::{Code, Problem};
 use crate::http::request::conditions::{WriteConditions, prefers_representation};
 use crate::http::request::deadline::attempt_deadline;
 use crate::http::request::shares::Requester;
 use crate::http::response::budget::ResponseMemory;
 use crate::http::{ApiState, response};
+
+const NOT_AN_OBJECT: &str = "the value is not a JSON object, so the patch {} would replace it. To \
+    change only the expiry time, send null or no body";
 
 /// A parsed write, from either a standalone request or a batch.
 pub(super) struct WriteRequest<'a> {
@@ -47,6 +52,7 @@ impl WriteRequest<'_> {
     ) -> Result<Response, Problem> {
         let key = self.key.clone();
         let kind = WriteKind::from_edit(&self.edit);
+        let needs_object = self.needs_object();
         let level = level.unwrap_or_default();
         let client = Requester::from_extensions(&parts.extensions);
 
@@ -75,6 +81,11 @@ impl WriteRequest<'_> {
             Err(failure) if kind.is_touch_of_missing_key(&failure) => {
                 Err(response::no_value_problem(&key, None))
             }
+            Err(Failure {
+                kind: FailureKind::Unfit { error: UpdateError::NotJson, .. }, ..
+            }) if needs_object => {
+                Err(Problem::new(Code::NotJson, NOT_AN_OBJECT).with_outcome(Outcome::NotApplied))
+            }
             Err(mut failure) if prefers_representation(&parts.headers) => {
                 let memory =
                     Box::pin(include_current_value(api, &client, &key, &mut failure)).await;
@@ -90,6 +101,13 @@ impl WriteRequest<'_> {
                 failure,
                 api.node.now_lower_bound_ms(),
             )),
+        }
+    }
+
+    fn needs_object(&self) -> bool {
+        match &self.edit {
+            Edit::Update { update: Update::Merge { patch, .. }, .. } => patch.needs_object(),
+            _ => false,
         }
     }
 

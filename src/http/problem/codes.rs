@@ -131,7 +131,8 @@ codes! {
         "To be incremented, a key must be absent or contain a 64-bit integer as decimal text. \
          Nothing was written.";
     NotJson = "not-json", CONFLICT, false, "The value is not JSON",
-        "To accept a merge patch, a key must be absent or contain valid JSON. Nothing was written.";
+        "To accept a merge patch, a key must be absent or contain valid JSON. For the patch `{}` \
+         with `ttl`, that must be an object. Nothing was written.";
     LockLost = "lock-lost", CONFLICT, false, "This run no longer holds the state lock",
         "The lock with this ID was released or force-unlocked, so another Terraform run may have \
          changed the state. Run `terraform plan` or `tofu plan` again.";

@@ -91,11 +91,11 @@ fn parse_unquoted(line: &[u8]) -> Option<EntityTags> {
 }
 
 /// Returns the OpenAPI schema for the headers that [`parse_tags`] accepts. The schema does not
-/// limit the number of tags.
+/// limit the number of tags. Generated clients compile the pattern, and PHP rejects `\u` escapes.
 pub(super) fn tags_schema() -> ObjectBuilder {
     let tags = "^(\\*|[0-9a-f]{16}(-(0|[1-9a-f][0-9a-f]{0,7})){2}|\
-        [ \\t,]*(W/)?\"[!#-~\\u0080-\\u00ff]*\"\
-        ([ \\t]*,[ \\t,]*(W/)?\"[!#-~\\u0080-\\u00ff]*\")*[ \\t,]*)$";
+        [ \\t,]*(W/)?\"[!#-~\\x80-\\xff]*\"\
+        ([ \\t]*,[ \\t,]*(W/)?\"[!#-~\\x80-\\xff]*\")*[ \\t,]*)$";
     custom_format("entity-tags", tags)
 }
 

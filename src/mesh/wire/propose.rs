@@ -132,9 +132,11 @@ impl WireValue<propose_request::Update> for Update {
             ),
             Update::Add(addition) => propose_request::Update::Add(addition.into_wire()),
             Update::Merge { patch, bytes_max } => {
-                let patch = patch.bytes().clone();
-                let bytes_max = bytes_max.into_wire();
-                propose_request::Update::Merge(propose_request::Merge { patch, bytes_max })
+                propose_request::Update::Merge(propose_request::Merge {
+                    patch: patch.bytes().clone(),
+                    bytes_max: bytes_max.into_wire(),
+                    needs_object: patch.needs_object(),
+                })
             }
         }
     }
@@ -149,7 +151,9 @@ impl WireValue<propose_request::Update> for Update {
             },
             propose_request::Update::Add(addition) => Update::Add(read("add", addition)?),
             propose_request::Update::Merge(merge) => Update::Merge {
-                patch: MergePatch::new(merge.patch).map_err(|error| error.to_string())?,
+                patch: MergePatch::new(merge.patch)
+                    .map_err(|error| error.to_string())?
+                    .with_needs_object(merge.needs_object),
                 bytes_max: read("bytes_max", merge.bytes_max)?,
             },
         })

@@ -15,7 +15,10 @@ use crate::limits::PATCH_DEPTH_MAX;
 
 /// A valid merge patch.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct MergePatch(Bytes);
+pub struct MergePatch {
+    bytes: Bytes,
+    needs_object: bool,
+}
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MergePatchError {
@@ -35,19 +38,32 @@ impl MergePatch {
 
         let parsed = serde_json::from_slice(&bytes).and_then(Patch::parse);
         parsed.map_err(|error| MergePatchError::NotJson(error.to_string()))?;
-        Ok(Self(bytes))
+        Ok(Self { bytes, needs_object: false })
+    }
+
+    /// Makes the patch refuse a value that is not an object, which RFC 7396 would replace.
+    #[must_use]
+    pub fn with_needs_object(self, needs_object: bool) -> Self {
+        Self { needs_object, ..self }
     }
 
     pub fn bytes(&self) -> &Bytes {
-        &self.0
+        &self.bytes
     }
 
-    /// Returns the patched value, or `None` if the value is not JSON.
+    pub fn needs_object(&self) -> bool {
+        self.needs_object
+    }
+
+    /// Returns the patched value, or `None` if the value is not JSON of the required kind.
     pub(super) fn apply(&self, value: &[u8]) -> Option<Vec<u8>> {
         let value: &RawValue = serde_json::from_slice(value).ok()?;
+        if self.needs_object && !value.get().starts_with('{') {
+            return None;
+        }
 
-        let mut output = Vec::with_capacity(value.get().len() + self.0.len());
-        match serde_json::from_slice(&self.0).and_then(Patch::parse).ok()? {
+        let mut output = Vec::with_capacity(value.get().len() + self.bytes.len());
+        match serde_json::from_slice(&self.bytes).and_then(Patch::parse).ok()? {
             Patch::Fields(fields) => {
                 Merger { fields: &fields, output: &mut output }.deserialize(value).ok()?;
             }

@@ -26,7 +26,7 @@ async function main(): Promise<void> {
   }
 
   // Without a body, the client would send an empty merge patch, which the node rejects.
-  await kv.touchValue({ key: "app/session", ttl: "1h", body: null });
+  await kv.touchValue({ key: "app/session", ttl: "1h" });
 
   await kv.touchValue({ key: "app/flags", body: { dark: true, old: null } });
 

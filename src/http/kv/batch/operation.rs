@@ -160,7 +160,12 @@ fn parse_merge_patch(
 ) -> Result<ParsedOperation, Problem> {
     let key = fields.take_key();
     let patch = fields.take_bytes("value", "value_base64").unwrap_or_default();
-    parse_update(fields, key, defaults, |key| parse_merge(patch, key, defaults.body_budget))
+
+    // A batch names its operation, so `{}` is never a placeholder here.
+    let needs_object = false;
+    parse_update(fields, key, defaults, |key| {
+        parse_merge(patch, needs_object, key, defaults.body_budget)
+    })
 }
 
 fn parse_update(

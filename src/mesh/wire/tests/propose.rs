@@ -28,7 +28,10 @@ fn edit() -> impl Strategy<Value = Edit> {
     let patch = MergePatch::new(r#"{"a":null}"#.into()).unwrap();
     let update = prop_oneof![
         any::<[i64; 3]>().prop_map(|[amount, min, max]| Update::Add(Addition { amount, min, max })),
-        Just(Update::Merge { patch, bytes_max: 9 }),
+        any::<bool>().prop_map(move |needs_object| Update::Merge {
+            patch: patch.clone().with_needs_object(needs_object),
+            bytes_max: 9,
+        }),
         Just(Update::Replace { bytes: "".into(), content_type: None }),
     ];
     let update = (update, ttl()).prop_map(|(update, ttl)| Edit::Update { update, ttl });
