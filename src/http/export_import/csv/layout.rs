@@ -45,6 +45,7 @@ const SINGLE_LINE_ERROR: &str = "the body is a single line; `curl -d` strips new
 /// Advice for spreadsheets that have a row of group headings above the column names.
 pub(super) const TWO_ROW_HEADER_ADVICE: &str =
     "If the header has two rows, merge them and give each column a unique name";
+pub(super) const NOT_UTF8: &str = "not UTF-8; save the file as UTF-8";
 /// The maximum number of input characters to quote in an error message.
 const EXCERPT_CHARS_MAX: usize = 64;
 
@@ -281,15 +282,13 @@ fn split_raw_cells(line: &[u8], separator: u8) -> Vec<Vec<u8>> {
 /// Checks that the column names are UTF-8, because a table stores them in every row.
 fn check_encoding(header: &[u8], separator: u8, line: u64) -> Result<(), Problem> {
     let cells = split_raw_cells(header, separator);
-    match cells.iter().find(|cell| std::str::from_utf8(cell).is_err()) {
-        Some(cell) => Err(not_utf8_error(&String::from_utf8_lossy(cell), line)),
-        None => Ok(()),
-    }
-}
+    let Some(cell) = cells.iter().find(|cell| std::str::from_utf8(cell).is_err()) else {
+        return Ok(());
+    };
 
-fn not_utf8_error(column: &str, line: u64) -> Problem {
-    let reason = format!("not UTF-8 in line {line}; save the file as UTF-8");
-    Problem::bad_fields(vec![BadParameter { name: excerpt(column), reason }])
+    let name = excerpt(&String::from_utf8_lossy(cell));
+    let reason = format!("the column name in line {line} is {NOT_UTF8}");
+    Err(Problem::bad_fields(vec![BadParameter { name, reason }]))
 }
 
 fn is_key_column(cell: &str) -> bool {
@@ -375,13 +374,12 @@ fn missing_header_error(lines: &[(u64, &[u8])], key_columns: Option<&KeyColumns>
         return too_many_columns_error(*number);
     }
 
-    let actual = format!("line {number} is {:?}", excerpt(&String::from_utf8_lossy(line)));
-    if let Some(name) = key_columns.and_then(|key_columns| key_columns.missing_from(&cells)) {
-        // The column may be there, with its accents in another encoding.
-        if !name.is_ascii() && std::str::from_utf8(line).is_err() {
-            return not_utf8_error(name, *number);
-        }
+    let mut actual = format!("line {number} is {:?}", excerpt(&String::from_utf8_lossy(line)));
+    if std::str::from_utf8(line).is_err() {
+        actual += &format!(" ({NOT_UTF8})");
+    }
 
+    if let Some(name) = key_columns.and_then(|key_columns| key_columns.missing_from(&cells)) {
         let reason = format!("column not found; {actual}");
         return Problem::bad_fields(vec![BadParameter { name: excerpt(name), reason }]);
     }

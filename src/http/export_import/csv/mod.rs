@@ -22,8 +22,8 @@ use serde_json::json;
 
 use a3_types::text::pluralize;
 use labels::LABEL_FIELD;
-use layout::TWO_ROW_HEADER_ADVICE;
 pub(super) use layout::{CsvLayout, HEADER_BYTES_MAX};
+use layout::{NOT_UTF8, TWO_ROW_HEADER_ADVICE};
 
 use super::line::{LineError, LineFields, NumberedLine};
 use super::ndjson::line_too_long_error;
@@ -286,7 +286,7 @@ impl CsvRowReader {
         match (self.layout.columns[index].as_deref(), std::str::from_utf8(cell)) {
             (Some(column), Ok(text)) => Ok(Some((column, text))),
             (Some(column), Err(_)) => Err(LineError::invalid(format!(
-                "{column}: not UTF-8; save the file as UTF-8, or use key_base64 or value_base64"
+                "{column}: {NOT_UTF8}, or use key_base64 or value_base64"
             ))),
             // pandas and R write row labels into an unnamed first column.
             (None, _) if index == 0 || cell.is_empty() => Ok(None),
@@ -302,7 +302,9 @@ impl CsvRowReader {
         let mut pairs = Vec::new();
         let label = self.cell(row, 0);
         if self.layout.keeps_labels && labels::is_data(label) {
-            pairs.push(format!("{}:{}", json!(LABEL_FIELD), json!(String::from_utf8_lossy(label))));
+            let label = std::str::from_utf8(label)
+                .map_err(|_| LineError::invalid(format!("{LABEL_FIELD}: {NOT_UTF8}")))?;
+            pairs.push(format!("{}:{}", json!(LABEL_FIELD), json!(label)));
         }
 
         for index in 0..self.layout.columns.len() {

@@ -180,11 +180,12 @@ fn header_must_be_utf8_but_a_title_need_not() {
         (&b"id;Temp\xe9rature\n1;21\n"[..], "id", 1),
         (b"id,Cost (\xa3),Cost (\x80)\n1,2,3\n", "id", 1),
         (b"Title\nid,\"Temp\n\xb0C\"\n1,21\n", "id", 2),
+        (b",\xe9t\xe9\nParis,21\n", "index", 1),
         (b"Num\xe9ro;name\n1;Ada\n", "Num\u{e9}ro", 1),
     ] {
         let problem = detect(body, key_column).unwrap_err();
-        let advice = format!("not UTF-8 in line {line}; save the file as UTF-8");
-        assert!(problem.detail().ends_with(&advice), "{}", problem.detail());
+        assert!(problem.detail().contains(&format!("line {line} is")), "{}", problem.detail());
+        assert!(problem.detail().contains(NOT_UTF8), "{}", problem.detail());
     }
 
     for (body, second_column) in [
@@ -384,6 +385,18 @@ fn notice_and_error_say_how_to_keep_numeric_labels() {
 
     assert!(layout.describe("UTF-8").contains("--key-column index"));
     assert!(problem.detail().contains("--key-column index"), "{}", problem.detail());
+}
+
+#[test]
+fn label_that_would_be_stored_must_be_utf8() {
+    let body = Bytes::from_static(b",id\nZ\xfcrich,1\nBern,2\n");
+    let key_columns = KEY_COLUMNS.read(b"id").unwrap();
+    let layout = CsvLayout::detect(&body, true, Some(&key_columns)).unwrap().unwrap();
+
+    let mut rows = CsvRowReader::new(layout, body, 1000);
+
+    assert_eq!(rows.next_row(true).unwrap().1.unwrap_err().detail, format!("index: {NOT_UTF8}"));
+    assert!(rows.next_row(true).unwrap().1.is_ok());
 }
 
 fn wide_table(first_column: &str, columns: usize, rows: usize) -> String {
