@@ -1,11 +1,13 @@
 //! Requests as they are sent by clients that were generated from the OpenAPI document.
 
 use futures_util::{StreamExt, stream};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::harness::Cluster;
 use crate::support::client::{Client, Response};
 use crate::updates::merge;
+
+const DOCUMENT: &str = include_str!("../../openapi/openapi.json");
 
 const JSON: (&str, &str) = ("content-type", "application/json");
 const MERGE: (&str, &str) = ("content-type", "application/merge-patch+json");
@@ -106,10 +108,12 @@ async fn placeholder_body_never_replaces_a_value() {
 async fn refused_placeholder_names_a_body_that_works() {
     let cluster = Cluster::single().await;
     let node = cluster.at(1);
-    node.put("/kv/k", "41").await;
+    node.put("/kv/k?ttl=9h", "41").await;
 
-    let problem = merge(&node, "/kv/k?ttl=1h", "{}").await.problem(409, "not-json");
+    let refused = merge(&node, "/kv/k?ttl=1h", "{}").await;
 
+    let problem = refused.problem(409, "not-json");
+    assert!(refused.header("a3-expires-at").is_some());
     assert!(problem["detail"].as_str().unwrap().ends_with("send null or no body"));
     assert_eq!(problem["outcome"], "not_applied");
 }
@@ -120,7 +124,13 @@ async fn generated_clients_swap_increment_and_change_a_ttl() {
     let cluster = Cluster::single().await;
     let node = cluster.at(1);
 
+    let document: Value = serde_json::from_str(DOCUMENT).unwrap();
+    let content = &document["paths"]["/kv/{key}"]["patch"]["requestBody"]["content"][MERGE.1];
+    let first_example = content["examples"].as_object().unwrap().values().next().unwrap();
+    let example = first_example.get("value").unwrap().to_string();
+
     for (language, content_type, add_body, ttl_body) in [
+        ("bruno", JSON, example.as_str(), example.as_str()),
         ("go", MERGE, "null\n", "null\n"),
         ("java", MERGE, "null", "null"),
         ("rust", JSON, "null", "null"),
@@ -129,8 +139,9 @@ async fn generated_clients_swap_increment_and_change_a_ttl() {
         ("typescript-axios", MERGE, "{}", "null"),
     ] {
         let path = format!("/kv/{language}");
-        let patch = async |query, body| {
-            node.request("PATCH", &format!("{path}?{query}"), &[content_type], body).await
+        let patch = async |query, body: &str| {
+            node.request("PATCH", &format!("{path}?{query}"), &[content_type], body.to_owned())
+                .await
         };
         let first = node.put(&path, "1").await;
         let condition = ("if-match", first.header("etag").unwrap());
@@ -148,8 +159,7 @@ async fn generated_clients_swap_increment_and_change_a_ttl() {
 /// PCRE has no `\u` escapes, and RE2 has neither those nor lookarounds.
 #[test]
 fn patterns_use_only_syntax_that_every_engine_knows() {
-    let document = include_str!("../../openapi/openapi.json");
-    let patterns = Vec::from_iter(document.lines().filter(|line| line.contains(r#""pattern":"#)));
+    let patterns = Vec::from_iter(DOCUMENT.lines().filter(|line| line.contains(r#""pattern":"#)));
 
     assert!(!patterns.is_empty());
     for pattern in patterns {

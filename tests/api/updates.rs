@@ -204,8 +204,8 @@ async fn patch_changes_nothing_when_its_body_and_its_type_disagree() {
     let node = cluster.at(1);
     let before = node.put("/kv/j", "1").await;
 
+    merge(&node, "/kv/j", "").await.problem(400, "bad-request");
     for path in ["/kv/j", "/kv/j?ttl=1h"] {
-        merge(&node, path, "").await.problem(400, "bad-request");
         let json_patch = r#"[{"op":"remove","path":"/a"}]"#;
         let json = [("content-type", "application/json")];
         for (headers, body) in [(&json[..], json_patch), (&json, "2"), (&[], "{}")] {
@@ -215,6 +215,6 @@ async fn patch_changes_nothing_when_its_body_and_its_type_disagree() {
         }
     }
 
-    merge(&node, "/kv/j?add=1", "{}").await.problem(400, "bad-request");
+    merge(&node, "/kv/j?add=1", r#"{"a":1}"#).await.problem(400, "bad-request");
     assert_eq!(node.get("/kv/j").await.header("etag"), before.header("etag"));
 }

@@ -208,7 +208,7 @@ fn directory_that_was_meant_for_a_shell_is_not_created_but_still_opens() {
         (&["serve", "--data-dir", "~/a3"][..], 78),
         (&["serve", "--data-dir", "\"/srv/a3\""], 78),
         (&["dev", "--dir=~/a3"], 2),
-        (&["backup", "~/backups", "--host", &unused_address()], 2),
+        (&["backup", "--cluster", "~/backups", "--host", &unused_address()], 2),
     ] {
         let (code, _, stderr) = run_in_dir(arguments);
         assert_eq!(code, expected_code, "{stderr}");

@@ -58,9 +58,9 @@ parameters! {
 /// - `ttl` with the body `null` or no body, to change the expiration time. A missing key returns
 ///   404.
 ///
-/// If your client sends `{}` for a missing body, as typescript-axios does, pass `null` to change
-/// the expiration time. With `{}`, `ttl` only creates a missing key: an existing object keeps its
-/// expiration time, and any other value returns 409.
+/// If your client sends `{}` for a missing body, as typescript-axios does, change the expiration
+/// time by passing `null`, or with a batch's `touch`. With `{}`, `ttl` only creates a missing key:
+/// an existing object keeps its expiration time, and any other value returns 409.
 ///
 /// Every update is linearizable and creates a new version. Increments and merges preserve the
 /// expiration time. Conditions and `Idempotency-Key` work as they do for PUT, so an increment with
@@ -72,7 +72,12 @@ parameters! {
         content = serde_json::Value,
         description = "The merge patch, usually an object. Any other JSON replaces the value. To \
             use `add` or change only the TTL, send `null` or no body.",
-        content_type = "application/merge-patch+json", example = json!({"dark": true}),
+        content_type = "application/merge-patch+json",
+        // Tools such as Bruno send the first example along with `add` or `ttl`.
+        examples(
+            ("add-or-ttl" = (summary = "No patch, for add or ttl", value = json!(null))),
+            ("merge" = (summary = "A merge patch", value = json!({"dark": true}))),
+        ),
     ),
     responses(
         (

@@ -7,9 +7,7 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use a3_node::kv::request::{
-    ConditionalPut, Edit, Failure, FailureKind, Outcome, Put, Receipt, Write,
-};
+use a3_node::kv::request::{ConditionalPut, Edit, Failure, FailureKind, Put, Receipt, Write};
 use a3_types::limits::SMALL_VALUE_BYTES_MAX;
 use a3_types::{Key, Level, PrefixRules, Record, Ttl, Update, UpdateError};
 use axum::http::Method;
@@ -21,15 +19,12 @@ use super::read::look_up;
 use super::recording::RecordedOperation;
 use super::timeout::{Scope, default_timeout};
 use super::write_kind::WriteKind;
-use crate::http::problem::{Code, Problem};
+use crate::http::problem::Problem;
 use crate::http::request::conditions::{WriteConditions, prefers_representation};
 use crate::http::request::deadline::attempt_deadline;
 use crate::http::request::shares::Requester;
 use crate::http::response::budget::ResponseMemory;
 use crate::http::{ApiState, response};
-
-const NOT_AN_OBJECT: &str = "the value is not a JSON object, so the patch {} would replace it. To \
-    change only the expiry time, send null or no body";
 
 /// A parsed write, from either a standalone request or a batch.
 pub(super) struct WriteRequest<'a> {
@@ -82,10 +77,9 @@ impl WriteRequest<'_> {
                 Err(response::no_value_problem(&key, None))
             }
             Err(Failure {
-                kind: FailureKind::Unfit { error: UpdateError::NotJson, .. }, ..
-            }) if needs_object => {
-                Err(Problem::new(Code::NotJson, NOT_AN_OBJECT).with_outcome(Outcome::NotApplied))
-            }
+                kind: FailureKind::Unfit { error: UpdateError::NotJson, expires_at_ms },
+                ..
+            }) if needs_object => Ok(response::not_an_object_response(expires_at_ms)),
             Err(mut failure) if prefers_representation(&parts.headers) => {
                 let memory =
                     Box::pin(include_current_value(api, &client, &key, &mut failure)).await;

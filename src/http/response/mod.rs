@@ -205,6 +205,17 @@ pub(super) fn failed_write_response(
     response
 }
 
+/// Refuses the patch `{}` with `ttl`, which was probably meant to change only the expiry time.
+pub(super) fn not_an_object_response(expires_at_ms: Option<u64>) -> Response {
+    let detail = "the value is not a JSON object, so the patch {} would replace it. To change only \
+        the expiry time, send null or no body";
+    let problem = Problem::new(Code::NotJson, detail).with_outcome(Outcome::NotApplied);
+
+    let mut response = problem.into_response();
+    insert_expiry(response.headers_mut(), expires_at_ms);
+    response
+}
+
 /// Returns the problem for a key that was never written, was deleted, or has expired.
 pub(super) fn no_value_problem(key: &Key, record: Option<&Record>) -> Problem {
     let reason = match record {

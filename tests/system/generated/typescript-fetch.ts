@@ -25,7 +25,6 @@ async function main(): Promise<void> {
     console.log("add", added.value);
   }
 
-  // Without a body, the client would send an empty merge patch, which the node rejects.
   await kv.touchValue({ key: "app/session", ttl: "1h" });
 
   await kv.touchValue({ key: "app/flags", body: { dark: true, old: null } });
