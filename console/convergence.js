@@ -16,7 +16,7 @@ const KEYS_MAX = 200;
 const SIGNS = { equal: "=", differs: "≠", unknown: "?" };
 
 const parts = {};
-let asked = 0, busy = false, drawn;
+let asked = 0, busy = false, drawn, reachable = new Set();
 
 export function create() {
   parts.map = el("div", {}, el("p", { class: "quiet" }, "Asking every pair of nodes …"));
@@ -29,6 +29,12 @@ export function create() {
     parts.map, (parts.scrubs = el("p", { class: "quiet" })),
     el("p", { class: "legend" }, ...Object.entries(SIGNS).flatMap(([status, sign]) => [el("span", { class: `cell ${status}` }, sign), ` ${status} `]), el("span", { class: "cell" }), " not shared"),
     el("div", { class: "row" }, parts.compare, parts.name), parts.keys], parts.said);
+}
+
+/** @param {import("./types").Snapshot} snapshot */
+export function update({ node, cluster }) {
+  reachable = new Set([node, ...(cluster?.members ?? []).filter(member => member.reachable).map(member => member.id)]);
+  refresh();
 }
 
 /** Compares again if the map is old. */
@@ -57,10 +63,9 @@ async function compare(keys) {
   if (keys) named(answer.body.pairs);
 }
 
-function draw({ node: own, status, pairs, scrubs }) {
+function draw({ status, pairs, scrubs }) {
   // A scrub also has no time if its node did not reply.
-  const hasReplied = node => node === own || pairs.some(({ nodes, reason }) => !reason && nodes.includes(own) && nodes.includes(node));
-  const verified = ({ node, ended_ms: ended }) => (ended ? moment(ended) : hasReplied(node) ? "not since it started" : "unknown");
+  const verified = ({ node, ended_ms: ended }) => (ended ? moment(ended) : reachable.has(node) ? "not since it started" : "unknown");
   replace(parts.said, verdict(status));
   replace(parts.scrubs, "All rows on disk were last verified: ", ...scrubs.flatMap(scrub => [chip(scrub.node), " ", verified(scrub), "  "]));
   if (!pairs.length) return replace(parts.map, empty("There are no copies to compare", "There is one node, or each key has one copy. Add nodes, or raise the replication factor."));

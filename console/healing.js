@@ -27,7 +27,7 @@ export function show() {
 
 /** @param {Snapshot} snapshot */
 export function update(snapshot) {
-  convergence.refresh();
+  convergence.update(snapshot);
   parts.noRepair.hidden = snapshot.operations.length > 0;
   follow(parts.operations, snapshot.operations, operation => operation.id, line, progress);
   owed(snapshot);
