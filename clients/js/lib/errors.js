@@ -84,4 +84,13 @@ function withOutcome(error, mayBeApplied) {
  */
 const isTransient = (error) => error instanceof StoreError && error.isTransient;
 
-module.exports = { ConditionFailed, LockLost, OutOfRange, StoreError, appendToMessage, closedError, isTransient, withOutcome };
+module.exports = {
+  ConditionFailed,
+  LockLost,
+  OutOfRange,
+  StoreError,
+  appendToMessage,
+  closedError,
+  isTransient,
+  withOutcome,
+};

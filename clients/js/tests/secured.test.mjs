@@ -17,16 +17,13 @@ test("an aborted watch ends", async (t) => {
   const cluster = await securedCluster(t, { nodes: 1 });
   const store = cluster.connect(relaxed);
   const controller = new AbortController();
-  const keys = [];
-  let hasEnded = false;
-  (async () => {
-    for await (const { key } of store.watch("", { signal: controller.signal })) keys.push(key);
-    hasEnded = true;
-  })();
-  await eventually(async () => (await store.put("seen", "")) && keys.length);
+  const watch = store.watch("flags/", { signal: controller.signal });
+  assert.equal((await watch.next()).value.kind, "synced");
 
-  // Once a later read has finished, the watch is waiting for its stream again.
-  await store.get("seen", { consistency: "linearizable" });
+  // By the time this read returns, the watch is waiting for its stream.
+  let hasEnded = false;
+  watch.next().then(({ done }) => (hasEnded = done));
+  await store.get("other");
   controller.abort();
 
   await eventually(() => hasEnded);
