@@ -13,8 +13,6 @@ x-node: &node
 
 # These services run one command and end. They write to /var/lib/a3, which the image's user owns.
 x-command: &command
-  image: a3-store:local
-  build: .
   entrypoint: [/bin/sh, -ec]
   working_dir: /var/lib/a3
   healthcheck: {disable: true}
@@ -22,6 +20,9 @@ x-command: &command
 services:
   ca:
     <<: *command
+    # This runs before node1, for which docker-compose 1.29 has not built the image yet.
+    image: a3-store:ca
+    build: .
     command: ["[ -e cluster.pem ] || a3 ca new cluster.pem"]
     volumes: ["ca:/var/lib/a3"]
 
@@ -32,6 +33,8 @@ services:
   # Prometheus gets the certificate and a token for metrics, and never the key of the CA.
   prometheus-token:
     <<: *command
+    image: a3-store:local
+    pull_policy: never
     command:
       - |
         a3 ca cert > ca.pem

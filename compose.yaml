@@ -7,7 +7,6 @@
 
 x-node: &node
   image: a3-store:local
-  build: .
   restart: unless-stopped
   stop_grace_period: 30s
 
@@ -30,6 +29,8 @@ x-environment: &environment
 services:
   node1:
     <<: *node
+    # Only one service may build the image, because parallel builds of one tag can fail.
+    build: .
     environment:
       <<: *environment
       NODE_NUM: "1"
@@ -39,6 +40,7 @@ services:
 
   node2:
     <<: *node
+    pull_policy: never
     environment:
       <<: *environment
       NODE_NUM: "2"
@@ -48,6 +50,7 @@ services:
 
   node3:
     <<: *node
+    pull_policy: never
     environment:
       <<: *environment
       NODE_NUM: "3"
