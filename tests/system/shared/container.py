@@ -8,6 +8,7 @@ import tempfile
 from cluster import Failed, Skipped, debian, run, spawn, system_packages, wait_until
 
 # systemd-nspawn cannot boot from `/` itself, so it uses an overlay, in which other file systems appear as empty directories.
+# Docker mounts /etc/hosts, so the overlay needs its own.
 # Many images have a `policy-rc.d` that stops packages from starting services, so it is removed.
 START = """set -e
 echo 0 > "$1/cgroup.procs"
@@ -16,6 +17,7 @@ mount -t tmpfs tmpfs "$0"
 mkdir "$0/upper" "$0/work" "$0/root"
 mount -t overlay overlay -o "lowerdir=/,upperdir=$0/upper,workdir=$0/work" "$0/root"
 rm -rf "$0/root/var/lib/a3" "$0/root/etc/a3" "$0"/root/etc/systemd/system/*.wants "$0/root/usr/sbin/policy-rc.d"
+printf '127.0.0.1 localhost\\n::1 localhost\\n' > "$0/root/etc/hosts"
 exec systemd-nspawn --quiet --directory "$0/root" --boot --private-network --register=no --keep-unit --link-journal=no --console=pipe "$@"
 """
 # Every process in the container dies when `unshare` exits.
