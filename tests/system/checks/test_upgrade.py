@@ -20,11 +20,13 @@ from faults.room import used
 from faults.traffic import Traffic
 from load import Load, store_many
 from pages import BLOCK
-from release import Release, since
+from release import PREVIOUS, Release
 
 PAGE = pathlib.Path(ROOT, "docs/operations/upgrade.md").read_text()
 # The releases whose feature level is below the current one.
 FEWER_FEATURES = ["0.1.0", "0.2.0"]
+# Every release gets `rolling` and `mixed`. The other scenarios need only both ends, and the first with today's feature level.
+MILESTONES = ["0.1.0", "0.3.0", PREVIOUS]
 
 
 def test_rolling(release: Release) -> None:
@@ -66,6 +68,7 @@ def test_rolling(release: Release) -> None:
         say("  ok  all copies are equal")
 
 
+@pytest.mark.parametrize("release", MILESTONES, indirect=True)
 def test_secured(release: Release) -> None:
     """Rolling restarts under load secure a cluster from an earlier release, rotate its CA, and turn security off again."""
     with Cluster(rf=3, executable=release.program, REQUEST_TIMEOUT="5s") as cluster:
@@ -104,7 +107,7 @@ def test_secured(release: Release) -> None:
         traffic.prove()
 
 
-@pytest.mark.parametrize("release", since("0.2.0"), indirect=True)
+@pytest.mark.parametrize("release", ["0.2.0", "0.3.0", PREVIOUS], indirect=True)  # 0.1.0 has no tokens.
 def test_tokens(release: Release) -> None:
     """A secured cluster is upgraded under load. Its CA, tokens and revocations are preserved."""
     cluster = Cluster(rf=3, executable=release.program, REQUEST_TIMEOUT="5s")
@@ -147,6 +150,7 @@ def test_tokens(release: Release) -> None:
         cluster.close()
 
 
+@pytest.mark.parametrize("release", MILESTONES, indirect=True)
 def test_fallbacks(release: Release) -> None:
     """With two replicas, plain requests succeed while a node is down, and old and new nodes store hints for each other."""
     with Cluster(rf=2, executable=release.program, REQUEST_TIMEOUT="5s") as cluster:
@@ -188,13 +192,19 @@ def type_at(node: Node, release: Release, block: str) -> None:
             run("sh", "-c", f"./{command} --host {node.url}" if command.startswith("a3 ") else command, cwd=home)
 
 
+def feature_level(release: Release) -> str:
+    [level] = re.findall(rf"^\|.* {re.escape(release.version)}\b.*\| (\d+) \|$", PAGE, re.MULTILINE)
+    return str(level)
+
+
 def runs(node: Node, release: Release) -> bool:
     return filecmp.cmp(f"/proc/{node.process.pid}/exe", release.program, shallow=False)
 
 
+@pytest.mark.parametrize("release", MILESTONES, indirect=True)
 def test_back(release: Release) -> None:
     """Nodes are upgraded with a capped feature level, and then downgraded under load as the upgrade guide describes."""
-    [level] = re.findall(rf"^\|.*{release.version}.*\| (\d+) \|$", PAGE, re.MULTILINE)
+    level = feature_level(release)
     with Cluster(rf=3, executable=release.program, REQUEST_TIMEOUT="5s", FEATURE_LEVEL_MAX=level) as cluster:
         for node in cluster.nodes:
             upgrade(cluster, node)
@@ -215,6 +225,32 @@ def test_back(release: Release) -> None:
         wait_until("all copies are equal", lambda: in_step(cluster.nodes[0], deep="true"), 30, every=0.5)
 
 
+@pytest.mark.parametrize("release", ["0.5.0", PREVIOUS], indirect=True)
+def test_back_with_data(release: Release) -> None:
+    """A rolling restart under load downgrades to a release with the same schema. Each node keeps its identity and its keys."""
+    with Cluster(rf=3, REQUEST_TIMEOUT="5s", FEATURE_LEVEL_MAX=feature_level(release)) as cluster:
+        first = cluster.nodes[0]
+        stored = {key: (key.encode(), first.put(key, key, consistency="all").version) for key in map(str, range(100))}
+        instances = [node.ask("GET", "/").json()["instance"] for node in cluster.nodes]
+
+        with Traffic(cluster.nodes, keys=100, plain=1, strict=1, counters=(1,)) as traffic:
+            for node in cluster.nodes:
+                traffic.more(300)
+                node.executable = release.program
+                cluster.restart(node)
+            traffic.more(300)
+        traffic.prove()
+
+        check(all(runs(node, release) for node in cluster.nodes), "all nodes run the released binary")
+        check([node.ask("GET", "/").json()["instance"] for node in cluster.nodes] == instances, "no node was replaced")
+        for node in cluster.nodes:
+            answers = {key: node.get(key, consistency="one") for key in stored}
+            found = {key: (answer.body, answer.version) for key, answer in answers.items()}
+            check(found == stored, f"{node.name} has all values with their versions")
+        wait_until("all copies are equal", lambda: in_step(first, deep="true"), 30, every=0.5)
+
+
+@pytest.mark.parametrize("release", MILESTONES, indirect=True)
 def test_back_at_once(release: Release) -> None:
     """The feature level rises once no node caps it. An unreplicated cluster is then downgraded as the upgrade guide describes."""
     with Cluster(rf=1, REQUEST_TIMEOUT="5s", FEATURE_LEVEL_MAX="0") as cluster:
