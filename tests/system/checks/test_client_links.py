@@ -19,6 +19,8 @@ from cluster import Cluster, aim, check, create_token, note, program, run, wait_
 from faults.network import Network
 from release import Release
 
+pytestmark = pytest.mark.default_timeout
+
 T = TypeVar("T")
 LATE = [Fate("held", "silence"), Fate("held", "reset"), Fate("held", "502")]
 FATES = [*LATE, *LATE, Fate("delayed"), Fate("never", "silence"), Fate("never", "reset"), Fate("now", "silence"), Fate("now", "reset")]
@@ -178,6 +180,7 @@ def test_dead_connections(project: Project) -> None:
         with_each(scenario)
 
 
+@pytest.mark.alone
 def test_burst(project: Project) -> None:
     """10,000 concurrent calls succeed on a bounded number of connections."""
     with Cluster() as cluster, ThreadPoolExecutor() as pool:

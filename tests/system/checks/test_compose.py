@@ -8,6 +8,7 @@ from cluster import Skipped
 
 
 @pytest.mark.no_program
+@pytest.mark.builds
 def test_compose() -> None:
     code = subprocess.call([pathlib.Path(__file__).with_name("compose.sh")], stdin=subprocess.DEVNULL)
     if code == 77:

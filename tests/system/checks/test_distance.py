@@ -30,7 +30,7 @@ KEYS_PER_WRITER = 6
 # The layout of `benches/run failover`.
 UNEVEN_ROUND_TRIPS_MS = (80, 150, 230)
 
-pytestmark = pytest.mark.parametrize("rf", [2, 3])
+pytestmark = [pytest.mark.parametrize("rf", [2, 3]), pytest.mark.default_timeout]
 
 
 class Tools:

@@ -34,12 +34,12 @@ import tempfile
 import termios
 import time
 import tomllib
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 import pytest
-from cluster import ROOT, Failed, debian, download, program, run, say
+from cluster import ROOT, Failed, debian, download, program, say
 from container import PATH, Container
-from packages import LEFT_BY_TOOLS
+from packages import LEFT_BY_TOOLS, build
 from pages import Example, difference, save_files, sections, slug
 
 FOR_OPERATORS = "docs/operations/"
@@ -82,7 +82,7 @@ UNSEEN = re.compile(r"[^\n]*\x1b\[K|\x1b\[[\d;]*m|\x1b\]8;;.*?\x1b\\|\r")
 class Machine:
     """An interactive shell in a container."""
 
-    def __init__(self, shell: str = "bash") -> None:
+    def __init__(self, shell: str = "bash", packages: Iterable[pathlib.Path] = ()) -> None:
         self.container = Container("--bind-ro", f"{program()}:/opt/a3")
         self.home = self.container.path("/reader")
         for path in ("/reader", "/reader/bin", "/data", "/backup"):
@@ -92,7 +92,7 @@ class Machine:
         editor = self.container.path("/usr/local/sbin/editor")
         editor.write_text(EDITOR)
         editor.chmod(0o755)
-        for file in packages():
+        for file in packages:
             (self.home / file.name).write_bytes(file.read_bytes())
         self.ids: dict[str, str] = {}
         self.has_all_nodes = True
@@ -159,12 +159,6 @@ class Machine:
             raise Failed(f"{example.place}: {example.command}\nprinted:\n{printed}\nIn this output, {place}")
 
 
-def packages() -> list[pathlib.Path]:
-    """Returns the packages that `packaging/build` created."""
-    folder = pathlib.Path(ROOT, "target", "package")
-    return [*folder.glob("*.deb"), *folder.glob("*.tar.gz")]
-
-
 def typed_elsewhere(example: Example) -> str:
     script = next((script for start, script in TYPED_ELSEWHERE.items() if example.command.startswith(start)), "")
     return f"is run by {script}" if script else ""
@@ -176,9 +170,9 @@ class Reader:
     def __init__(self, page: str, examples: list[Example]) -> None:
         self.page, self.examples = page, examples
 
-    def __call__(self) -> None:
+    def __call__(self, packages: list[pathlib.Path]) -> None:
         reasons = {example: typed_elsewhere(example) for example in self.examples}
-        machine = Machine()
+        machine = Machine(packages=packages)
         try:
             self.start_cluster(machine)
             for example, reason in reasons.items():
@@ -225,13 +219,15 @@ def readers() -> Iterator[object]:
 
 
 @pytest.mark.parametrize("reader", list(readers()))
-def test_examples(reader: Reader) -> None:
+def test_examples(reader: Reader, tmp_path: pathlib.Path) -> None:
     for package, command in (("sudo", "sudo"), ("iproute2", "ip"), ("jq", "jq"), ("curl", "curl")):
         debian(package, command)
+
+    packages = []
     for package, use in (("deb", r"\.deb\b|systemctl"), ("archive", r"\.tar\.gz\b")):
         if any(re.search(use, example.command) for example in reader.examples):
-            run(os.path.join(ROOT, "packaging", "build"), package, env={**os.environ, "A3_BINARY": program()}, cwd=ROOT)
-    reader()
+            packages += build(tmp_path, package, binary=program())
+    reader(packages)
 
 
 def prepare_clone(machine: Machine) -> None:

@@ -4,9 +4,13 @@ import argparse
 from collections.abc import Callable
 
 import pytest
-from faults import CASES
+from faults import ALONE, CASES
+
+pytestmark = pytest.mark.default_timeout
 
 
-@pytest.mark.parametrize("case", CASES.values(), ids=CASES.keys())
+@pytest.mark.parametrize("case", [
+    pytest.param(case, id=name, marks=pytest.mark.alone if name in ALONE else ()) for name, case in CASES.items()
+])
 def test_faults(case: Callable[[argparse.Namespace], None], options: argparse.Namespace) -> None:
     case(options)

@@ -13,7 +13,7 @@ import pytest
 from cluster import ROOT, WORK, Failed, Node, check, free_ports, run, say, spawn
 from pages import command
 
-pytestmark = pytest.mark.no_program
+pytestmark = [pytest.mark.no_program, pytest.mark.builds]
 
 CRATE = "a3-store"
 # One of the flags in `.cargo/config.toml`, as SQLite lists it among its compile options.

@@ -10,8 +10,8 @@ import threading
 
 import pytest
 from browser import browsing
-from cluster import ROOT, Cluster, check, conda, download, program, run, say
-from packages import node_app
+from cluster import ROOT, Cluster, check, download, program, run, say
+from packages import node_app, use_oldest_runtimes
 from release import COMMITS
 
 PACKAGE = pathlib.Path(ROOT, "clients", "js")
@@ -41,6 +41,7 @@ def test_calls() -> None:
         beside_cluster("node", "--test-reporter=spec", f"{name}.test.mjs")
 
 
+@pytest.mark.default_timeout
 def test_held_writes() -> None:
     """Writes issued after a lost response, and slow uploads."""
     install(SESSIONS)
@@ -67,12 +68,16 @@ def test_fake_timers() -> None:
     beside_cluster("node_modules/.bin/jest", "fake-timers.test.js")
 
 
+@pytest.mark.default_timeout
 def test_oldest_node() -> None:
-    """The client's call tests pass on Node.js 18."""
+    """The slow tests pass on Node.js 18, where the gate runs the others."""
+    use_oldest_runtimes()
     install(SESSIONS)
-    beside_cluster(os.path.join(conda("nodejs=18.20.5"), "node"), "--test-reporter=spec", "calls.test.mjs")
+    for name in ("held-writes", "busy-key", "slow-links", "faults"):
+        say(run("node", "--test-reporter=spec", f"{name}.test.mjs", timeout=900))
 
 
+@pytest.mark.default_timeout
 def test_faults() -> None:
     """Calls, mirrors, locks and sessions under every fault that `a3 dev` can inject."""
     install(SESSIONS)

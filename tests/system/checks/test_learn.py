@@ -20,8 +20,11 @@ import urllib.parse
 from collections.abc import Iterator
 from typing import Any, TypeAlias
 
+import pytest
 from browser import Browser, browsing, check_accessible, screenshot
 from cluster import ROOT, SETTINGS, Client, Cluster, Failed, adjacent_ports, check, debian, note, program, say, spawn, wait_until
+
+pytestmark = pytest.mark.default_timeout
 
 # Playwright types.
 Page: TypeAlias = Any

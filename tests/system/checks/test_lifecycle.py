@@ -19,6 +19,8 @@ import time
 import pytest
 from cluster import Client, Cluster, Failed, aim, check, debian, path_of, say, wait_until
 
+pytestmark = pytest.mark.default_timeout
+
 CONNECTIONS = 64
 # The maximum time in seconds for a node to stop, whatever its clients do.
 STOP_SECONDS = 10
@@ -509,7 +511,9 @@ def backup(_options):
 CASES = {"backup": backup, "rolling": rolling, "sigterm": sigterm, "overload": overload, "hints": hints, "alone": alone}
 
 
-@pytest.mark.parametrize("case", CASES.values(), ids=list(CASES))
+@pytest.mark.parametrize("case", [
+    pytest.param(case, id=name, marks=pytest.mark.alone if case in (rolling, overload) else ()) for name, case in CASES.items()
+])
 def test_lifecycle(case, options):
     debian("wrk", "wrk")
     case(options)

@@ -8,8 +8,9 @@ import pathlib
 import re
 import subprocess
 
-from cluster import ROOT, Failed, check, debian, program, run, say, wait_until
+from cluster import Failed, check, debian, program, say, wait_until
 from container import Container
+from packages import build
 
 # systemd's exposure level, from 0 (everything is forbidden) to 10 (everything is allowed).
 EXPOSURE_MAX = 2.0
@@ -17,14 +18,6 @@ UNIT = "/lib/systemd/system/a3.service"
 DATA = "/var/lib/a3"
 ENV = "/etc/a3/a3.env"
 PACKAGE = "/package.deb"
-
-
-def build() -> pathlib.Path:
-    folder = pathlib.Path(ROOT, "target", "package")
-    run(os.path.join(ROOT, "packaging", "build"), "deb", env={**os.environ, "A3_BINARY": program()}, cwd=ROOT)
-    package = next(folder.glob("*.deb"))
-    say(f"  ok  {package.name}: {package.stat().st_size / 1e6:.1f} MB")
-    return package
 
 
 class Machine(Container):
@@ -114,11 +107,12 @@ def check_removal(machine: Machine) -> None:
     check(not machine.has(DATA) and not machine.has("/etc/a3"), "purging the package deletes the data and settings")
 
 
-def test_package() -> None:
+def test_package(tmp_path: pathlib.Path) -> None:
     for name, provides in (("lintian", "lintian"), ("fakeroot", "fakeroot"), ("dpkg-dev", "dpkg-shlibdeps"), ("adduser", "adduser"),
                            ("init-system-helpers", "deb-systemd-helper")):
         debian(name, provides)
-    package = build()
+    package, = build(tmp_path, "deb", binary=program())
+    say(f"  ok  {package.name}: {package.stat().st_size / 1e6:.1f} MB")
     found = subprocess.run(["lintian", "--allow-root", "--no-cfg", "--fail-on", "error,warning", package],
                            check=False, stdin=subprocess.DEVNULL, capture_output=True, text=True)
     check(found.returncode == 0, f"lintian finds no errors or warnings {found.stdout.strip()}{found.stderr.strip()[:500]}")

@@ -22,6 +22,8 @@ import pytest
 from cluster import WORK, note, run, wait_until
 from dev_cluster import DevCluster, dev_cluster
 
+pytestmark = pytest.mark.default_timeout
+
 SCREEN_WIDTH = 1366
 POLLS = 1000
 DEADLINE = 120

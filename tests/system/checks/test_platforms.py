@@ -16,6 +16,8 @@ from cluster import ROOT, Node, adjacent_ports, check, conda, debian, free_ports
 from packages import build
 from programs import MACOS, STATIC, cargo_with_zig
 
+pytestmark = pytest.mark.builds
+
 ARM64, MAC = "aarch64-unknown-linux-gnu", "aarch64-apple-darwin"
 # The kernel runs binaries with this header under qemu. The rule applies only in the user namespace that mounted binfmt_misc.
 BINFMT = r":arm64:M:18:\xb7\x00::/usr/bin/qemu-aarch64:"
@@ -53,7 +55,7 @@ def test_arm64(tmp_path: pathlib.Path) -> None:
     debian("qemu-user", "qemu-aarch64")
     debian("libc6-arm64-cross", QEMU["QEMU_LD_PREFIX"] + "/lib/libc.so.6")
     prepare_rust(ARM64)
-    archive, wheel, _, for_npm = build("archive", "wheel", "npm", "--target", ARM64)
+    archive, wheel, _, for_npm = build(tmp_path, "archive", "wheel", "npm", "--target", ARM64)
     a3 = unpack(archive, tmp_path)
     check(wheel.name.endswith("-manylinux_2_17_aarch64.whl"), f"{wheel.name} needs only glibc 2.17")
     with zipfile.ZipFile(wheel) as zipped, tarfile.open(for_npm) as tar:
@@ -82,7 +84,7 @@ def test_static(tmp_path: pathlib.Path) -> None:
     """The static binary runs in a chroot that contains only the unpacked archive."""
     assert STATIC
     prepare_rust(STATIC)
-    archive, = build("archive")
+    archive, = build(tmp_path, "archive")
     a3 = unpack(archive, tmp_path)
     note(run(a3, "dev", "--", a3, "smoke"))
     http, grpc = free_ports(2)

@@ -190,6 +190,7 @@ def test_secured(recipe: Recipe) -> None:
             cluster.close()
 
 
+@pytest.mark.default_timeout
 def test_dead(recipe: Recipe) -> None:
     """The recipes work while one of three nodes is down."""
     with Network(), recipe.cluster() as cluster:

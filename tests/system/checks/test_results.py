@@ -6,6 +6,7 @@ import pathlib
 import sqlite3
 import time
 
+import pytest
 from cluster import Cluster, Node, aim, check, free_ports, program, run, wait_until
 from release import Release
 
@@ -17,6 +18,7 @@ FILLERS = {
 }
 
 
+@pytest.mark.alone
 def test_retries(options: argparse.Namespace, tmp_path: pathlib.Path) -> None:
     """Results survive a rolling upgrade, kill -9 and a slot transfer, and are found among millions of others within 256 MiB."""
     first_results: dict[str, object] = {}

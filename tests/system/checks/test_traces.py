@@ -43,6 +43,7 @@ def collector(spans):
 
 
 @pytest.mark.no_program
+@pytest.mark.builds
 def test_traces():
     executable = build()
     spans = []

@@ -50,6 +50,7 @@ def test_cleaner(tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch) -> Non
             wait_until("n2 is ready", lambda: cluster.ask("n2", "GET", "/readyz").ok, 60)
 
 
+@pytest.mark.alone
 def test_tombstones() -> None:
     """Listings of other prefixes overtake the workers that poll a queue full of tombstones."""
     with Cluster(1, rf=1, REQUEST_TIMEOUT="60s") as cluster, concurrent.futures.ThreadPoolExecutor(32) as workers:

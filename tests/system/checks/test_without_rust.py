@@ -28,10 +28,8 @@ class User:
     def __init__(self, folder: pathlib.Path, *packages: str) -> None:
         debian("nodejs", "node")
         debian("npm", "npm")
-        os.environ["A3_BINARY"] = program()
-        for package in build(*packages):
-            shutil.copy(package, folder)
-        del os.environ["A3_BINARY"]
+        build(folder, *packages, binary=program())
+        os.environ.pop("A3_BINARY", None)
         self.tools = folder / "tools"
         self.tools.mkdir()
         known = f"{os.path.dirname(python_with('uv', 'uv==0.13.8'))}:{os.environ['PATH']}"

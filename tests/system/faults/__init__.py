@@ -84,3 +84,9 @@ CASES = {
     "recover": recovery.recover,
     "recover-purged": deleted.recover_purged,
 }
+
+# These flood the nodes, or measure speed or memory.
+ALONE = {
+    "greedy", "goodput", "large", "listing-million", "loaded", "many-batches", "memory", "memory-256", "memory-1024", "million",
+    "pressure", "sick",
+}

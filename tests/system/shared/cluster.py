@@ -37,6 +37,9 @@ SETTINGS = (
     "HTTP_INSECURE TLS_CERT TLS_KEY A3_TOKEN REJOIN DRAIN_TIME FEATURE_LEVEL_MAX MEMORY_BYTES_MAX"
 ).split()
 
+# What nodes get instead, unless a case chooses otherwise.
+DEFAULT_SETTINGS = {}
+
 
 class Failed(Exception):
     """A check that does not hold; its text says which."""
@@ -105,12 +108,22 @@ def download(*command, **options):
 
 
 @contextlib.contextmanager
+def locked(name, shared=False):
+    """Holds a lock of this checkout, because cases run in parallel and share what is under target/."""
+    os.makedirs(os.path.join(WORK, "locks"), exist_ok=True)
+    with open(os.path.join(WORK, "locks", name), "a") as file:
+        fcntl.flock(file, fcntl.LOCK_SH if shared else fcntl.LOCK_EX)
+        yield
+
+
+@contextlib.contextmanager
 def system_packages(change=False):
     """Holds the Debian packages of this machine as they are, or to change them. Other scripts may run at the same time.
 
     apt waits for dpkg, but not for another `apt-get update`. And a command exists before its package is set up.
     """
-    with open(os.path.join(tempfile.gettempdir(), f"a3-system-packages-{os.geteuid()}"), "a") as file:
+    # TMPDIR differs from case to case.
+    with open(f"/tmp/a3-system-packages-{os.geteuid()}", "a") as file:
         fcntl.flock(file, fcntl.LOCK_EX if change else fcntl.LOCK_SH)
         yield
 
@@ -139,6 +152,7 @@ def debian(package, provides):
             download(*install, env=quiet)
 
 
+@locked("debian")
 def unpacked(package, command):
     """The path of a command of a Debian package. Where it is missing, the package and what it needs are unpacked and not
     installed, so no service starts."""
@@ -175,16 +189,17 @@ def python_with(name, *packages):
     home = os.path.join(WORK, "python-" + name)
     python, stamp = os.path.join(home, "bin", "python"), os.path.join(home, "installed")
     wanted = " ".join(packages)
-    if not os.path.exists(stamp) or open(stamp).read() != wanted:
-        say(f"Installing {wanted} (PyPI) into target/")
-        shutil.rmtree(home, ignore_errors=True)
-        try:
-            run(sys.executable, "-m", "venv", home)
-        except Failed:  # Debian has venv in a separate package.
-            debian("python3-venv", "/usr/share/doc/python3-venv")
-            run(sys.executable, "-m", "venv", home)
-        download(python, "-m", "pip", "install", "--quiet", *packages)
-        open(stamp, "w").write(wanted)
+    with locked("python-" + name):
+        if not os.path.exists(stamp) or open(stamp).read() != wanted:
+            say(f"Installing {wanted} (PyPI) into target/")
+            shutil.rmtree(home, ignore_errors=True)
+            try:
+                run(sys.executable, "-m", "venv", home)
+            except Failed:  # Debian has venv in a separate package.
+                debian("python3-venv", "/usr/share/doc/python3-venv")
+                run(sys.executable, "-m", "venv", home)
+            download(python, "-m", "pip", "install", "--quiet", *packages)
+            open(stamp, "w").write(wanted)
     return python
 
 
@@ -195,25 +210,27 @@ def npm_with(name, *packages):
     home = os.path.join(WORK, "npm-" + name)
     stamp = os.path.join(home, "installed")
     wanted = " ".join(packages)
-    if not os.path.exists(stamp) or open(stamp).read() != wanted:
-        say(f"Installing {wanted} (npm) into target/")
-        shutil.rmtree(home, ignore_errors=True)
-        os.makedirs(home)
-        download("npm", "install", "--prefix", home, "--ignore-scripts", "--no-audit", "--no-fund", "--no-save", *packages)
-        open(stamp, "w").write(wanted)
+    with locked("npm-" + name):
+        if not os.path.exists(stamp) or open(stamp).read() != wanted:
+            say(f"Installing {wanted} (npm) into target/")
+            shutil.rmtree(home, ignore_errors=True)
+            os.makedirs(home)
+            download("npm", "install", "--prefix", home, "--ignore-scripts", "--no-audit", "--no-fund", "--no-save", *packages)
+            open(stamp, "w").write(wanted)
     return home
 
 
 def conda(package: str, *more: str) -> str:
     """The folder with the programs of a package of conda-forge, under target/. Skips the script if micromamba is missing."""
     home = os.path.join(WORK, "conda-" + package.partition("=")[0])
-    if not os.path.exists(os.path.join(home, "installed")):
-        if not shutil.which("micromamba"):
-            raise Skipped(f"micromamba is missing, which installs {package} from conda-forge")
-        say(f"Installing {package} (conda-forge) into target/")
-        shutil.rmtree(home, ignore_errors=True)
-        download("micromamba", "create", "--yes", "--prefix", home, "--channel", "conda-forge", package, *more)
-        open(os.path.join(home, "installed"), "w").close()
+    with locked(os.path.basename(home)):
+        if not os.path.exists(os.path.join(home, "installed")):
+            if not shutil.which("micromamba"):
+                raise Skipped(f"micromamba is missing, which installs {package} from conda-forge")
+            say(f"Installing {package} (conda-forge) into target/")
+            shutil.rmtree(home, ignore_errors=True)
+            download("micromamba", "create", "--yes", "--prefix", home, "--channel", "conda-forge", package, *more)
+            open(os.path.join(home, "installed"), "w").close()
     return os.path.join(home, "bin")
 
 
@@ -419,6 +436,7 @@ class Node:
     def environment(self, **more):
         env = {k: v for k, v in os.environ.items() if k not in SETTINGS}
         env.update(NODE_NUM=str(self.num), HTTP_PORT=str(self.http), GRPC_PORT=str(self.grpc), DATA_DIR=self.data)
+        env.update(DEFAULT_SETTINGS)
         env.update(self.settings)
         env.update(more)
         return env

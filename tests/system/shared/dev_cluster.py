@@ -39,8 +39,9 @@ class DevCluster:
 def dev_cluster(*options: str, binary: str | None = None, **settings: str) -> Iterator[DevCluster]:
     with contextlib.ExitStack() as stack:
         directory = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="dev-")))
-        port = adjacent_ports(3, stack)
-        command = [binary or program(), "dev", "--dir", str(directory), "--base-port", str(port), *options]
+        port = adjacent_ports(6, stack)
+        ports = (f"--base-port={port}", f"--mesh-base-port={port + 3}")
+        command = [binary or program(), "dev", "--dir", str(directory), *ports, *options]
         process = spawn(command, directory / "log", {**os.environ, **settings})
         stack.callback(process.wait)
         stack.callback(process.terminate)

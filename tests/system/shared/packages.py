@@ -1,28 +1,40 @@
 """Installs the packages of clients/ into a project outside the checkout, as their users do."""
 
+import os
 import pathlib
 import shutil
 import subprocess
 import sys
 import tempfile
 
-from cluster import ROOT, debian, download, python_with, run
+from cluster import ROOT, conda, debian, download, locked, python_with, run
 
 CLIENTS = pathlib.Path(ROOT, "clients")
+OLDEST_PYTHON = "3.10"
+OLDEST_NODE = "18.20.5"
 LEFT_BY_TOOLS = shutil.ignore_patterns("build", "*.egg-info", "node_modules", "package-lock.json", "__pycache__", ".*")
 
 
-def build(*arguments: str) -> list[pathlib.Path]:
-    """Runs `packaging/build`, and returns its packages."""
-    printed = subprocess.check_output([pathlib.Path(ROOT, "packaging", "build"), *arguments], text=True)
-    return [pathlib.Path(line) for line in printed.splitlines()]
+def build(folder: pathlib.Path, *arguments: str, binary: str | None = None) -> list[pathlib.Path]:
+    """Runs `packaging/build`, and returns copies of its packages in `folder`, because the next build replaces them."""
+    command = [os.path.join(ROOT, "packaging", "build"), *arguments]
+    environment = {**os.environ, "A3_BINARY": binary or ""}
+    with locked("package"):
+        printed = subprocess.check_output(command, text=True, env=environment)
+        return [pathlib.Path(shutil.copy(line, folder)) for line in printed.splitlines()]
+
+
+def use_oldest_runtimes() -> None:
+    """Makes `python_app` and `node` use the oldest versions that the clients support, for the rest of this case."""
+    os.environ["A3_CLIENT_PYTHON"] = os.path.join(conda(f"python={OLDEST_PYTHON}"), "python")
+    os.environ["PATH"] = conda(f"nodejs={OLDEST_NODE}") + os.pathsep + os.environ["PATH"]
 
 
 def python_app(folder: pathlib.Path, *packages: str, clients: pathlib.Path = CLIENTS) -> str:
     """Creates a virtual environment with the client and the given PyPI packages, and returns its interpreter."""
     builder = python_with("build", "build==1.6.1", "setuptools==84.2.1")
     python = str(folder.resolve() / "venv" / "bin" / "python")
-    run(sys.executable, "-m", "venv", "--without-pip", str(folder / "venv"))
+    run(os.environ.get("A3_CLIENT_PYTHON", sys.executable), "-m", "venv", "--without-pip", str(folder / "venv"))
     with tempfile.TemporaryDirectory() as work:
         sources = shutil.copytree(clients / "python", pathlib.Path(work, "sources"), ignore=LEFT_BY_TOOLS)
         run(builder, "-m", "build", "--no-isolation", "--outdir", work, str(sources))

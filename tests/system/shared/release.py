@@ -1,4 +1,7 @@
-"""Past releases that we must stay compatible with: the data that each one wrote, its sources, and its binary."""
+"""Past releases that we must stay compatible with: the data that each one wrote, its sources, and its binary.
+
+As a script, it builds the binaries that are missing.
+"""
 
 import functools
 import hashlib
@@ -6,12 +9,13 @@ import json
 import lzma
 import os
 import pathlib
+import shutil
 import time
 import urllib.parse
 from dataclasses import dataclass
 from typing import Any
 
-from cluster import ROOT, WORK, Client, Failed, run, say
+from cluster import ROOT, WORK, Client, Failed, locked, main, run, say
 
 COMMITS = {
     "0.1.0": "833c39c",
@@ -24,6 +28,8 @@ COMMITS = {
     "0.8.0": "d5e6505",
     "0.9.0": "7628f94",
 }
+PREVIOUS = list(COMMITS)[-1]
+BINARIES = pathlib.Path(ROOT, "target", "releases")
 RELEASED = pathlib.Path(ROOT, "tests", "released")
 
 
@@ -80,15 +86,29 @@ class Release:
 
 
 def build(commit: str) -> str:
-    """Builds a commit's binary under target/, and returns its path."""
-    tree = os.path.join(WORK, f"release-{commit}")
-    if not os.path.exists(os.path.join(tree, "Cargo.toml")):
-        os.makedirs(tree, exist_ok=True)
-        run("git", "archive", "--output", f"{tree}.tar", commit, cwd=ROOT)
-        run("tar", "-xf", f"{tree}.tar", "-C", tree)
-    say(f"Building a3 at commit {commit}")
-    run("cargo", "build", "--release", "--locked", "--quiet", "--target-dir", "target", cwd=tree)
-    return os.path.join(tree, "target", "release", "a3")
+    """Returns the path of a commit's binary, which is built only once."""
+    binary = BINARIES / f"a3-{commit}"
+    with locked("releases"):
+        if binary.exists():
+            return str(binary)
+
+        say(f"Building a3 at commit {commit}")
+        tree = pathlib.Path(WORK, f"release-{commit}")
+        tree.mkdir(exist_ok=True)
+        run("git", "archive", "--output", str(tree / "sources.tar"), commit, cwd=ROOT)
+        run("tar", "-xf", "sources.tar", cwd=tree)
+        run("cargo", "build", "--release", "--locked", "--quiet", "--target-dir", "target", cwd=tree)
+
+        BINARIES.mkdir(exist_ok=True)
+        (tree / "target" / "release" / "a3").rename(binary)
+        shutil.rmtree(tree)
+    return str(binary)
+
+
+def build_all() -> None:
+    if not os.environ.get("A3_RELEASES"):
+        for commit in COMMITS.values():
+            build(commit)
 
 
 def record(client: Client, key: bytes) -> dict[str, Any]:
@@ -100,3 +120,7 @@ def record(client: Client, key: bytes) -> dict[str, Any]:
         found |= {name: answer.headers.get(header) for name, header in headers.items()}
         found["sha256"] = hashlib.sha256(answer.body).hexdigest()
     return found
+
+
+if __name__ == "__main__":
+    main(build_all)
