@@ -14,8 +14,25 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        step: [clippy-default, new-inputs, long-tests, seeds, plants, experiments, system, under-load]
+        step: [clippy-default, new-inputs, long-tests, seeds, plants, experiments, under-load]
     uses: ./.github/workflows/gate.yml
     with:
       step: ${{ matrix.step }}
+
+  # Builds the earlier releases that are not cached yet.
+  releases:
+    uses: ./.github/workflows/gate.yml
+    with:
+      step: releases
+
+  system:
+    needs: releases
+    strategy:
+      fail-fast: false
+      matrix:
+        cases: [not alone and not builds, alone, builds]
+    uses: ./.github/workflows/gate.yml
+    with:
+      step: system
+      cases: ${{ matrix.cases }}
       may-skip: kubernetes # It needs a test cluster.

@@ -10,6 +10,9 @@ on:
         description: A step of .ci/run, in place of the gate
         type: string
         required: true
+      cases:
+        description: The value of CASES
+        type: string
       may-skip:
         description: The value of A3_MAY_SKIP
         type: string
@@ -35,9 +38,17 @@ jobs:
           rustup component add clippy rustfmt
           rustup target add x86_64-unknown-linux-musl
           git config --global --add safe.directory '*'
+      # The file lists the commits. After a new release, the cache for the earlier ones is still used.
+      - if: inputs.step == 'releases' || inputs.step == 'system'
+        uses: actions/cache@v5
+        with:
+          path: target/releases
+          key: releases-${{ hashFiles('tests/system/shared/release.py') }}
+          restore-keys: releases-
       - run: .ci/run ${STEP:+"$STEP"}
         env:
           STEP: ${{ inputs.step }}
+          CASES: ${{ inputs.cases }}
           A3_MAY_SKIP: ${{ inputs.may-skip }}
           # The check `compose` starts its own engine: that of the runner sees neither our files nor our ports.
           DOCKER_HOST: unix:///run/checks-docker.sock
