@@ -14,8 +14,8 @@ import time
 from collections.abc import Iterator
 
 import pytest
-from cluster import ROOT, Client, adjacent_ports, aim, check, debian, download, free_ports, note, program, python_with, run, wait_until
-from packages import LEFT_BY_TOOLS, build
+from cluster import ROOT, Client, adjacent_ports, aim, check, debian, download, free_ports, note, program, run, wait_until
+from packages import LEFT_BY_TOOLS, build, uv
 from pages import command
 
 PAGE = "docs/operations/install.md"
@@ -32,7 +32,7 @@ class User:
         os.environ.pop("A3_BINARY", None)
         self.tools = folder / "tools"
         self.tools.mkdir()
-        known = f"{os.path.dirname(python_with('uv', 'uv==0.13.8'))}:{os.environ['PATH']}"
+        known = f"{os.path.dirname(uv())}:{os.environ['PATH']}"
         for name in ("sh", "bash", "dirname", "realpath", "node", "npm", "npx", "uv", "uvx"):
             (self.tools / name).symlink_to(str(shutil.which(name, path=known)))
         os.environ.update(PATH=str(self.tools), UV_PYTHON=sys.executable, UV_CACHE_DIR=str(folder / "uv"))

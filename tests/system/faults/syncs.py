@@ -28,13 +28,14 @@ def mounted(image: str, folder: str) -> Iterator[str]:
     try:
         run("mount", device, folder)
     except Failed as problem:
-        run("losetup", "-d", device)
         raise Skipped(f"the file system cannot be mounted here: {problem}") from None
+    finally:
+        # A mounted device is released only with its mount, even if this process is killed.
+        run("losetup", "-d", device)
     try:
         yield folder
     finally:
         subprocess.run(["umount", "-l", folder], stdin=subprocess.DEVNULL, check=False)
-        subprocess.run(["losetup", "-d", device], stdin=subprocess.DEVNULL, check=False)
 
 
 def failed_sync(_options: argparse.Namespace) -> None:

@@ -11,7 +11,8 @@ from cluster import ROOT, Failed
 from pages import Example, difference, save_files
 
 RECIPES = pathlib.Path(ROOT, "docs", "recipes")
-SECONDS = 180
+# Gradle needs a minute of CPU time, and shares the machine with other cases.
+SECONDS = 600
 # Background servers, such as those that sccache and Gradle start, are killed when the shell exits.
 SHELL = ("unshare", "--pid", "--fork", "--kill-child", "--mount-proc", "bash", "--norc", "-o", "pipefail")
 # Disables telemetry and update checks in the tools that have them.

@@ -30,6 +30,10 @@ def use_oldest_runtimes() -> None:
     os.environ["PATH"] = conda(f"nodejs={OLDEST_NODE}") + os.pathsep + os.environ["PATH"]
 
 
+def uv() -> str:
+    return os.path.join(os.path.dirname(python_with("uv", "uv==0.13.8")), "uv")
+
+
 def python_app(folder: pathlib.Path, *packages: str, clients: pathlib.Path = CLIENTS) -> str:
     """Creates a virtual environment with the client and the given PyPI packages, and returns its interpreter."""
     builder = python_with("build", "build==1.6.1", "setuptools==84.2.1")
@@ -39,7 +43,8 @@ def python_app(folder: pathlib.Path, *packages: str, clients: pathlib.Path = CLI
         sources = shutil.copytree(clients / "python", pathlib.Path(work, "sources"), ignore=LEFT_BY_TOOLS)
         run(builder, "-m", "build", "--no-isolation", "--outdir", work, str(sources))
         wheel, = pathlib.Path(work).glob("*.whl")
-        download(builder, "-m", "pip", "--python", python, "install", "--no-compile", str(wheel), *packages)
+        # uv takes a tenth of pip's CPU time. The checks `examples` and `without-rust` install with pip.
+        download(uv(), "pip", "install", "--quiet", "--system-certs", "--python", python, str(wheel), *packages)
     return python
 
 
