@@ -91,9 +91,16 @@ def is_alone(item: pytest.Item) -> bool:
     return any(item.get_closest_marker(name) for name in ("alone", "builds"))
 
 
+def input_options(option: argparse.Namespace) -> list[str]:
+    """Returns the options that change what a case does."""
+    flags = [flag for flag, is_set in (("--small", option.ci), ("--oldest", option.oldest)) if is_set]
+    return [f"--seed={option.seed}", *flags]
+
+
 def journal_of(config: pytest.Config) -> Journal:
     option = config.option
-    return Journal(f"{option.only} {option.markexpr} {option.keyword} {'last-failed' if option.lf else ''}")
+    selection = [option.only or "all", option.markexpr, option.keyword, "last-failed" if option.lf else ""]
+    return Journal(" ".join([*input_options(option), *selection]))
 
 
 def named_items(config: pytest.Config, items: list[pytest.Item]) -> list[pytest.Item]:
@@ -197,10 +204,11 @@ class Recorder:
                 terminalreporter.line(f"{entry.seconds:6.0f} s {entry.cpu_seconds:6.0f} s of CPU time  {entry.case}")
 
         if self.failed_cases:
-            flags = [flag for flag, is_set in (("--small", self.option.ci), ("--oldest", self.option.oldest)) if is_set]
+            binary = os.environ.get("A3_BINARY")
+            command = [f"A3_BINARY={shlex.quote(binary)}", "tests/system/run"] if binary else ["tests/system/run"]
             terminalreporter.section("to repeat a case that failed")
             for case in self.failed_cases:
-                terminalreporter.line(shlex.join(["tests/system/run", *case.split(), f"--seed={self.option.seed}", *flags]))
+                terminalreporter.line(" ".join([*command, case, *input_options(self.option)]))
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

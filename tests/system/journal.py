@@ -1,6 +1,7 @@
 """Records each case's outcome and times, so that a run can be resumed and its slowest cases can be found.
 
-Each selection of cases has its own journal under target/scripts/runs/, so repeating one case does not affect a full run.
+Each selection of cases and inputs has its own journal under target/scripts/runs/, so repeating one case does not affect a
+full run, and a run with a new seed never resumes an earlier one.
 """
 
 import csv
@@ -21,7 +22,7 @@ class Entry:
 
 class Journal:
     def __init__(self, selection: str) -> None:
-        name = re.sub(r"[^\w.]+", "-", selection).strip("-")[:100] or "all"
+        name = re.sub(r"[^\w.]+", "-", selection).strip("-")[:100]
         self.path = pathlib.Path(WORK, "runs", f"{name}.csv")
         self.path.parent.mkdir(parents=True, exist_ok=True)
 

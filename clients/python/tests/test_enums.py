@@ -1,13 +1,17 @@
 """A member of a string `Enum` stands for its value, as in any other library."""
 
 from enum import Enum
+from typing import Any
 
 from a3_store import Store
 from a3_store.testing import Cluster
 
 
-def member(text: str) -> str:
-    return Enum("Names", {"MEMBER": text}, type=str)["MEMBER"]
+def member(text: str) -> Any:
+    class Names(str, Enum):
+        MEMBER = text
+
+    return Names.MEMBER
 
 
 def test_enum_as_a_prefix(store: Store, key: str) -> None:
@@ -25,7 +29,7 @@ def test_enum_as_a_key_and_as_options(store: Store, key: str) -> None:
 
     store.put(member(key), "2", if_match=member(version), ttl=member("keep"))
 
-    assert store.get(key).text() == "2"
+    assert [entry.text() for entry in store.list(key)] == ["2"]
 
 
 def test_enum_as_an_argument_of_a_test_cluster(healthy: Cluster, store: Store, key: str) -> None:

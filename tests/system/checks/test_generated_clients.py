@@ -14,7 +14,7 @@ import shutil
 from collections.abc import Iterator
 
 import pytest
-from cluster import ROOT, WORK, Cluster, Node, debian, download, npm_with, program, python_with, run
+from cluster import ROOT, WORK, Cluster, Node, debian, download, locked, npm_with, program, python_with, run
 from faults.network import Network
 
 PAGE = pathlib.Path(ROOT, "docs", "clients.md")
@@ -118,8 +118,11 @@ def build_rust(source: str, dependency: str = "") -> str:
     # With Clippy as the compiler, the dependencies are processed once instead of twice.
     target = os.path.join(WORK, "cargo-generated")
     download("cargo", "fetch", cwd="driver")
-    run("cargo", "build", "--target-dir", target, cwd="driver", env={**os.environ, "RUSTC_WORKSPACE_WRAPPER": "clippy-driver"})
-    return os.path.join(target, "debug", "driver")
+    with locked("cargo-generated"):
+        # Another case may have built its own driver since this source was written, and Cargo goes by the files' times.
+        main.touch()
+        run("cargo", "build", "--target-dir", target, cwd="driver", env={**os.environ, "RUSTC_WORKSPACE_WRAPPER": "clippy-driver"})
+        return shutil.copy(os.path.join(target, "debug", "driver"), os.path.abspath("built-driver"))
 
 
 def test_reqwest() -> None:

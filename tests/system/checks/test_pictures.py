@@ -37,9 +37,11 @@ def dev() -> Iterator[DevCluster]:
 
 def check_picture(dev: DevCluster, key: str, *patterns: str, may_scroll: bool = False) -> str:
     """Checks that the picture fits the screen and that its visible text matches the patterns. Returns that text."""
-    for extension in ("json", "svg"):
-        pathlib.Path(WORK, f"picture-{key}.{extension}").write_text(dev.dev("timeline", key, "-o", extension))
-    picture = ElementTree.parse(pathlib.Path(WORK, f"picture-{key}.svg")).getroot()
+    outputs = {extension: dev.dev("timeline", key, "-o", extension) for extension in ("json", "svg")}
+    for extension, output in outputs.items():
+        pathlib.Path(WORK, f"picture-{key}.{extension}").write_text(output)
+
+    picture = ElementTree.fromstring(outputs["svg"])
     text = " ".join((label.text or "").strip() for label in picture.findall(".//{*}text"))
 
     note(f"{key}: {picture.attrib['width']} by {picture.attrib['height']} px")

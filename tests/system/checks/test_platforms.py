@@ -68,7 +68,8 @@ def test_arm64(tmp_path: pathlib.Path) -> None:
     with contextlib.ExitStack() as held:
         port = adjacent_ports(6, held)
         note(run(*EMULATED, a3, "learn", "--check", "1", f"--base-port={port}", f"--mesh-base-port={port + 3}")[-200:])
-    note(run(*EMULATED, sys.executable, os.path.join(ROOT, "tests", "system", "run"), "released", "directories")[-600:])
+    checks = os.path.join(ROOT, "tests", "system", "run")
+    note(run(*EMULATED, sys.executable, checks, "released", "directories", "--numprocesses=0")[-600:])
 
 
 def test_macos() -> None:

@@ -238,6 +238,7 @@ def test_shop_loss(tmp_path: pathlib.Path, version: str) -> None:
         check(int(node.get("stock/mug").body) == 10_000 - 3, "only the order placed after the backup and before the failure is lost")
 
 
+@pytest.mark.alone
 def test_many_keys(options: argparse.Namespace, tmp_path: pathlib.Path) -> None:
     """`--verify`, `--dry-run` and `du` use about the same amount of memory for ten times as many keys."""
     os.chdir(tmp_path)

@@ -87,6 +87,6 @@ CASES = {
 
 # These flood the nodes, or measure speed or memory.
 ALONE = {
-    "greedy", "goodput", "large", "listing-million", "loaded", "many-batches", "memory", "memory-256", "memory-1024", "million",
-    "pressure", "sick",
+    "cost", "drift", "goodput", "greedy", "large", "listing-million", "loaded", "many-batches", "memory", "memory-256", "memory-1024",
+    "million", "pressure", "sick", "watch-crowd",
 }

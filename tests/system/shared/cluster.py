@@ -108,11 +108,11 @@ def download(*command, **options):
 
 
 @contextlib.contextmanager
-def locked(name, shared=False):
+def locked(name):
     """Holds a lock of this checkout, because cases run in parallel and share what is under target/."""
     os.makedirs(os.path.join(WORK, "locks"), exist_ok=True)
     with open(os.path.join(WORK, "locks", name), "a") as file:
-        fcntl.flock(file, fcntl.LOCK_SH if shared else fcntl.LOCK_EX)
+        fcntl.flock(file, fcntl.LOCK_EX)
         yield
 
 
