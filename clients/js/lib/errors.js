@@ -52,15 +52,14 @@ const NAMES = new Map(
 
 const closedError = () => new StoreError("the client was closed", 0, "closed");
 
-const MAY_BE_APPLIED = ". The write may have been applied nevertheless";
+const MAY_BE_APPLIED = "The write may have been applied";
 
 /**
  * Node.js prints an error's stack, which has its own copy of the message.
  * @param {Error} error
- * @param {string} text
+ * @param {string} message
  */
-function appendToMessage(error, text) {
-  const message = error.message + text;
+function setMessage(error, message) {
   error.stack = error.stack?.replace(error.message, () => message);
   error.message = message;
 }
@@ -73,8 +72,13 @@ function appendToMessage(error, text) {
  */
 function withOutcome(error, mayBeApplied) {
   error.mayBeApplied ||= mayBeApplied;
-  if (error.mayBeApplied && !error.message.includes(MAY_BE_APPLIED))
-    appendToMessage(error, MAY_BE_APPLIED);
+  const { message, status } = error;
+  if (!error.mayBeApplied || message.includes(MAY_BE_APPLIED)) return error;
+
+  // Programs match a response by its status at the start, and a network error by its reason at the
+  // end.
+  if (status) setMessage(error, `${message}. ${MAY_BE_APPLIED} nevertheless`);
+  else setMessage(error, `${MAY_BE_APPLIED}: ${message}`);
   return error;
 }
 
@@ -89,8 +93,8 @@ module.exports = {
   LockLost,
   OutOfRange,
   StoreError,
-  appendToMessage,
   closedError,
   isTransient,
+  setMessage,
   withOutcome,
 };

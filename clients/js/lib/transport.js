@@ -1,7 +1,7 @@
 // Sends requests to a cluster, following the retry policy in retries.js.
 "use strict";
 
-const { StoreError, appendToMessage, closedError, withOutcome } = require("./errors.js");
+const { StoreError, closedError, setMessage, withOutcome } = require("./errors.js");
 const { Link } = require("./link.js");
 const { TIMED_OUT } = require("./platform.js");
 const rest = require("./rest.js");
@@ -388,8 +388,8 @@ const mayArriveLate = (error) =>
 function explainSlowUpload(error, { body = "" }) {
   if (body.length < LARGE_BODY_BYTES || ![0, 408].includes(error.status)) return;
 
-  const advice = ". If the upload is too slow for one attempt, raise attemptTimeout and timeout";
-  appendToMessage(error, advice);
+  const advice = "If the upload is too slow for one attempt, raise attemptTimeout and timeout";
+  setMessage(error, `${error.message}. ${advice}`);
 }
 
 /**

@@ -32,6 +32,15 @@ test("a refused retry does not read like a refusal", async (t) => {
   assert.doesNotMatch(refused.message, WARNING);
 });
 
+test("a write without any response says so too", async (t) => {
+  const address = await serve(t, () => {});
+
+  const error = await connect(address, { timeout: 0.5 }).add("lost").catch((error) => error);
+
+  assert.match(error.message, WARNING);
+  assert.match(error.message, /timed out$/);
+});
+
 test("a failed read mentions no write", async (t) => {
   const store = await failingStore(t, 0.5);
 

@@ -26,18 +26,18 @@ export class StoreError extends Error {
     code: string;
     get isTransient(): boolean;
 }
-/**
- * Node.js prints an error's stack, which has its own copy of the message.
- * @param {Error} error
- * @param {string} text
- */
-export function appendToMessage(error: Error, text: string): void;
 export function closedError(): StoreError;
 /**
  * @param {unknown} error
  * @returns {error is StoreError}
  */
 export function isTransient(error: unknown): error is StoreError;
+/**
+ * Node.js prints an error's stack, which has its own copy of the message.
+ * @param {Error} error
+ * @param {string} message
+ */
+export function setMessage(error: Error, message: string): void;
 /**
  * Records the outcome of a whole call. Its error may come from a retry that was refused, and must
  * not read as if nothing had been written.
