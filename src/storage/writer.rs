@@ -7,6 +7,10 @@
 //!   ordered among themselves. A new topology is applied after everything submitted before it.
 //! - While foreground mutations are arriving, a batch takes only a few low-priority ones, so that
 //!   clients do not wait long. It always takes some, so that repair makes progress under any load.
+//! - A transaction ends once it has touched [`BATCH_BYTES_MAX`] bytes. The mutations that it did
+//!   not reach begin the next one.
+//! - A full queue rejects only replica requests. The node's own tasks await each result, so they
+//!   cannot pile up.
 //! - A reply is sent only after its mutation is committed.
 //! - The last transaction saves the counters and hash sums for the next startup.
 //! - After a failed write or sync, nothing more is written. The failed batch may be on disk, so its
@@ -31,14 +35,15 @@ use super::checkpoint::Checkpointer;
 use super::database::batch_error::BatchError;
 use super::database::connection;
 use super::disk_space::WriteBudget;
-use super::engine::{Engine, Mutation, MutationOutcome};
+use super::engine::{BATCH_BYTES_MAX, Engine, Mutation, MutationOutcome};
 use super::status::StoreStatus;
 use super::tables::row;
 
 /// The maximum number of mutations per transaction, which bounds how long later ones wait.
 const BATCH_MUTATIONS_MAX: usize = 1024;
-/// The maximum content size of a transaction. A single mutation may exceed it.
-const BATCH_BYTES_MAX: usize = 16 * 1024 * 1024;
+
+/// The maximum number of queued mutations.
+const QUEUE_LEN_MAX: usize = 65_536;
 
 /// The maximum number of low-priority mutations per transaction while foreground mutations are
 /// arriving. Applying this many takes a few milliseconds.
@@ -66,6 +71,17 @@ pub(crate) struct MutationJob {
     pub(crate) kind: CallKind,
 }
 
+impl MutationJob {
+    fn is_replica_request(&self) -> bool {
+        matches!(self.reply_to, MutationReplyTo::Replica(_))
+    }
+
+    /// Returns the size that counts toward the queue's limit.
+    fn queued_bytes(&self) -> usize {
+        if self.is_replica_request() { self.mutation.content_bytes() } else { 0 }
+    }
+}
+
 /// Work for the writer thread that does not change the database.
 pub(crate) type WriterTask = Box<dyn FnOnce() + Send>;
 
@@ -77,8 +93,8 @@ struct WriteBacklog {
     foreground_bytes: usize,
     /// The total content size of `low_priority_jobs`.
     low_priority_bytes: usize,
-    /// The size of the first mutation that entered an empty queue. That mutation is admitted even
-    /// if it exceeds the queue's limit.
+    /// The size of the last mutation that entered a nearly empty queue. That mutation is admitted
+    /// even if it exceeds the queue's limit.
     first_job_bytes: usize,
     tasks: Vec<WriterTask>,
     is_closing: bool,
@@ -99,16 +115,14 @@ impl WriteQueue {
         Self { bytes_max, backlog: Mutex::default(), wakeup: Condvar::new() }
     }
 
-    /// Queues mutations, or rejects them if the queue is closed or full.
-    pub(crate) fn push(&self, jobs: impl Iterator<Item = MutationJob>, limit: usize) {
+    /// Queues mutations. Rejects them if the queue is closed, and replica requests if it is full.
+    pub(crate) fn push(&self, jobs: impl Iterator<Item = MutationJob>) {
         let mut rejected = Vec::new();
         let mut backlog = self.backlog.lock();
         for job in jobs {
             if backlog.is_closing {
                 rejected.push((job, Refusal::NotReady));
-            } else if backlog.jobs.len() + backlog.low_priority_jobs.len() >= limit
-                || backlog.is_full_for(&job, self.bytes_max)
-            {
+            } else if job.is_replica_request() && backlog.is_full_for(&job, self.bytes_max) {
                 rejected.push((job, Refusal::Overloaded));
             } else {
                 backlog.add(job);
@@ -179,11 +193,26 @@ pub(crate) fn submit_mutation(
     writes: &WriteQueue,
     mutation: Mutation,
 ) -> StoreFuture<MutationOutcome> {
+    let (job, outcome) = own_job(mutation);
+    writes.push([job].into_iter());
+    outcome
+}
+
+/// Like [`submit_mutation`], but queues the mutations together, so that they can share a commit.
+pub(crate) fn submit_mutations(
+    writes: &WriteQueue,
+    mutations: impl Iterator<Item = Mutation>,
+) -> Vec<StoreFuture<MutationOutcome>> {
+    let (jobs, outcomes): (Vec<_>, Vec<_>) = mutations.map(own_job).unzip();
+    writes.push(jobs.into_iter());
+    outcomes
+}
+
+fn own_job(mutation: Mutation) -> (MutationJob, StoreFuture<MutationOutcome>) {
     let (caller, result) = oneshot::channel();
     let job =
         MutationJob { mutation, reply_to: MutationReplyTo::Caller(caller), kind: CallKind::Client };
-    writes.push([job].into_iter(), usize::MAX);
-    result.map(|result| result.unwrap_or(Err(StoreError::Closing))).boxed()
+    (job, result.map(|result| result.unwrap_or(Err(StoreError::Closing))).boxed())
 }
 
 impl WriteBacklog {
@@ -191,9 +220,14 @@ impl WriteBacklog {
         self.foreground_bytes + self.low_priority_bytes
     }
 
+    /// A steady trickle of small writes must not lock out a value that exceeds the queue's limit.
+    fn is_nearly_empty(&self) -> bool {
+        self.bytes() <= SMALL_VALUE_BYTES_MAX
+    }
+
     fn add(&mut self, job: MutationJob) {
-        let bytes = job.mutation.content_bytes();
-        if self.bytes() == 0 {
+        let bytes = job.queued_bytes();
+        if self.is_nearly_empty() {
             self.first_job_bytes = bytes;
         }
 
@@ -217,14 +251,14 @@ impl WriteBacklog {
         let (count_max, bytes_max) = if is_throttled {
             (LOW_PRIORITY_BATCH_MAX, LOW_PRIORITY_BYTES_MAX)
         } else {
-            (BATCH_MUTATIONS_MAX, BATCH_BYTES_MAX)
+            (BATCH_MUTATIONS_MAX, BATCH_BYTES_MAX as usize)
         };
 
         let mut taken = Vec::new();
         let mut bytes = 0;
         while taken.len() < count_max && (taken.is_empty() || bytes < bytes_max) {
             let Some(job) = self.low_priority_jobs.pop_front() else { break };
-            bytes += job.mutation.content_bytes();
+            bytes += job.queued_bytes();
             taken.push(job);
         }
 
@@ -232,18 +266,21 @@ impl WriteBacklog {
         taken
     }
 
-    /// Whether queuing the job would exceed the byte limit.
+    /// Whether queuing the job would exceed one of the limits.
     fn is_full_for(&self, job: &MutationJob, bytes_max: usize) -> bool {
-        let bytes = job.mutation.content_bytes();
-        let queued = self.bytes();
-        if bytes == 0 || queued == 0 {
+        if self.jobs.len() + self.low_priority_jobs.len() >= QUEUE_LEN_MAX {
+            return true;
+        }
+
+        let bytes = job.queued_bytes();
+        if bytes == 0 || self.is_nearly_empty() {
             return false;
         }
 
-        // An empty queue admits a job of any size. Ignore that job's size when admitting small
-        // jobs, or a single huge value would cause all of them to be rejected.
+        // A nearly empty queue admits a job of any size. Ignore that job's size when admitting
+        // small jobs, or a single huge value would cause all of them to be rejected.
         let extra = if bytes <= SMALL_VALUE_BYTES_MAX { self.first_job_bytes } else { 0 };
-        queued + bytes > bytes_max.saturating_add(extra)
+        self.bytes() + bytes > bytes_max.saturating_add(extra)
     }
 }
 
@@ -297,8 +334,6 @@ pub(crate) struct WriterThread {
 
 impl WriterThread {
     pub(crate) fn run(mut self) {
-        let mut mutations = Vec::new();
-        let mut receivers = Vec::new();
         let mut last_foreground_at = None;
         let mut last_mark_at: Option<Instant> = None;
         let mut allowance = WriteBudget::default();
@@ -311,16 +346,12 @@ impl WriterThread {
 
             self.enforce_disk_limits(&mut jobs, &mut allowance);
             while !jobs.is_empty() {
-                let conn = &self.engine.conn;
-                let memory =
-                    fill_batch(conn, &self.value_pool, &mut jobs, &mut mutations, &mut receivers);
+                let mut mark = None;
                 if last_mark_at.is_none_or(|at| at.elapsed() >= DISK_MARK_INTERVAL) {
                     last_mark_at = Some(Instant::now());
-                    mutations.push(Mutation::Mark(self.status.disk_mark() + 1));
+                    mark = Some(self.status.disk_mark() + 1);
                 }
-
-                self.commit(&mutations, memory, receivers.drain(..));
-                mutations.clear();
+                self.commit_next_batch(&mut jobs, mark);
             }
 
             cleanup_step = cleanup_step.and_then(|step| self.advance_cleanup(step));
@@ -349,7 +380,7 @@ impl WriterThread {
             reply_to: MutationReplyTo::Caller(caller),
             kind: CallKind::Background,
         };
-        self.queue.push([job].into_iter(), usize::MAX);
+        self.queue.push([job].into_iter());
         Some(result)
     }
 
@@ -387,41 +418,44 @@ impl WriterThread {
         }
     }
 
-    fn commit(
-        &mut self,
-        mutations: &[Mutation],
-        memory: Vec<Reservation>,
-        receivers: impl ExactSizeIterator<Item = MutationReplyTo>,
-    ) {
+    /// Commits the first of `jobs` in one transaction, along with a new disk mark if one is given.
+    /// Removes the jobs that it has answered.
+    fn commit_next_batch(&mut self, jobs: &mut VecDeque<MutationJob>, mark: Option<u64>) {
         if let Some(error) = self.status.failure() {
-            return reject_all(receivers, Refusal::WritesStopped, &error);
+            return reject_all(take_receivers(jobs, jobs.len()), Refusal::WritesStopped, &error);
         }
+
+        let (job_count, memory) = plan_batch(&self.engine.conn, &self.value_pool, jobs);
+        let mark_mutation = mark.map(Mutation::Mark);
+        let job_mutations = jobs.iter().take(job_count).map(|job| &job.mutation);
+        let mutations = mark_mutation.iter().chain(job_mutations);
 
         let now = self.status.now();
         let started_at = Instant::now();
-        self.status.on_commit_start(mutations.iter().map(Mutation::content_bytes).sum());
+        self.status.on_commit_start(mutations.clone().map(Mutation::content_bytes).sum());
         self.status.wait_while_frozen();
-        let result = self.engine.apply(now, mutations);
+        let result = self.engine.apply_up_to(BATCH_BYTES_MAX, now, mutations);
         self.status.on_commit_end();
         // Release the batch's memory reservations, because each reply reserves its own memory when
         // it is sent.
         drop(memory);
 
-        let outcomes = match result {
-            Ok(outcomes) => outcomes,
-            Err(error) => return self.fail_batch(error, receivers),
+        let mut outcomes = match result {
+            Ok(outcomes) => outcomes.into_iter(),
+            Err(error) => return self.fail_batch(error, take_receivers(jobs, job_count)),
         };
-        self.status.metrics.commit_seconds.record(started_at.elapsed());
-        self.status.metrics.commit_batch_size.record(receivers.len() as f64);
 
         // Publish the new disk mark before replying, so that the next message to a peer includes
         // it. Peers use the mark to detect a disk rollback.
-        if let Some(Mutation::Mark(mark)) = mutations.last()
-            && let Some(MutationOutcome::Done) = outcomes.last()
+        if let Some(mark) = mark
+            && outcomes.next() == Some(MutationOutcome::Done)
         {
-            self.status.set_disk_mark(*mark);
+            self.status.set_disk_mark(mark);
         }
-        for (receiver, outcome) in receivers.zip(outcomes) {
+
+        self.status.metrics.commit_seconds.record(started_at.elapsed());
+        self.status.metrics.commit_batch_size.record(outcomes.len() as f64);
+        for (receiver, outcome) in take_receivers(jobs, outcomes.len()).zip(outcomes) {
             receiver.send(outcome, &self.value_pool);
         }
 
@@ -473,45 +507,50 @@ fn send_unknown_outcome_to_all(
     }
 }
 
-/// Moves the next batch from `jobs` into `mutations` and `receivers`. The reply to a Paxos prepare
-/// includes the stored value, so this reserves memory for it and returns the reservations. A
-/// prepare is rejected if there is not enough memory.
-fn fill_batch(
+/// Removes the first `count` jobs, and returns where to send their results.
+fn take_receivers(
+    jobs: &mut VecDeque<MutationJob>,
+    count: usize,
+) -> impl Iterator<Item = MutationReplyTo> {
+    jobs.drain(..count).map(|job| job.reply_to)
+}
+
+/// Returns how many of `jobs` the next transaction may take, judging by the sizes that are known in
+/// advance. The reply to a Paxos prepare includes the stored value, so this also reserves memory
+/// for it. A prepare is rejected if there is not enough memory.
+fn plan_batch(
     conn: &Connection,
     values: &Arc<ValuePool>,
     jobs: &mut VecDeque<MutationJob>,
-    mutations: &mut Vec<Mutation>,
-    receivers: &mut Vec<MutationReplyTo>,
-) -> Vec<Reservation> {
+) -> (usize, Vec<Reservation>) {
+    let mut count = 0;
     let mut bytes = 0;
     let mut memory = Vec::new();
 
-    while mutations.len() < BATCH_MUTATIONS_MAX && (mutations.is_empty() || bytes < BATCH_BYTES_MAX)
+    while count < BATCH_MUTATIONS_MAX
+        && bytes < BATCH_BYTES_MAX as usize
+        && let Some(job) = jobs.get(count)
     {
-        let Some(MutationJob { mutation, reply_to: receiver, .. }) = jobs.pop_front() else {
-            break;
+        let reply_bytes = match &job.mutation {
+            Mutation::Prepare { slot, key, .. } => row::large_value_len(conn, *slot, key),
+            _ => 0,
         };
-        bytes += match &mutation {
-            // Count the value twice, because the reply to a prepare may contain it in both the
-            // record and the accepted state. The reply stays in memory until the commit.
-            Mutation::Prepare { slot, key, .. } => {
-                let value_bytes = row::large_value_len(conn, *slot, key);
-                if value_bytes > SMALL_VALUE_BYTES_MAX {
-                    let Some(reservation) = values.reserve(value_bytes) else {
-                        receiver.reject(Refusal::Overloaded, &StoreError::Busy);
-                        continue;
-                    };
-                    memory.push(reservation);
-                }
-                2 * value_bytes
-            }
-            mutation => mutation.content_bytes(),
-        };
+        // Count a reply's value twice, because it may be in both the record and the accepted state.
+        let job_bytes = job.mutation.content_bytes() + 2 * reply_bytes;
 
-        mutations.push(mutation);
-        receivers.push(receiver);
+        if reply_bytes > SMALL_VALUE_BYTES_MAX {
+            let Some(reservation) = values.reserve(reply_bytes) else {
+                let rejected = jobs.remove(count).map(|job| job.reply_to);
+                reject_all(rejected.into_iter(), Refusal::Overloaded, &StoreError::Busy);
+                continue;
+            };
+            memory.push(reservation);
+        }
+
+        bytes += job_bytes;
+        count += 1;
     }
-    memory
+    (count, memory)
 }
 
 pub(crate) fn ignore_outcome(outcome: StoreFuture<MutationOutcome>) -> StoreFuture<()> {
@@ -528,9 +567,13 @@ pub(crate) fn dropped_row_count(outcome: StoreFuture<MutationOutcome>) -> StoreF
 
 #[cfg(test)]
 mod tests {
+    use std::sync::mpsc;
+
+    use a3_ports::ReplicaResult;
     use a3_types::{Content, Hlc, Key, Record, Token, Version, WriterId};
 
     use super::*;
+    use crate::tests::ChannelInbox;
     use crate::tests::rare::topology;
 
     const WAITING_BYTES_MAX: usize = 16 * 1024 * 1024;
@@ -541,8 +584,12 @@ mod tests {
         [backlog.foreground_bytes, backlog.low_priority_bytes]
     }
 
-    fn job(bytes: usize, is_background: bool) -> (MutationJob, OutcomeReceiver) {
-        let (caller, result) = oneshot::channel();
+    /// Returns a replica request, and the receiver for its reply.
+    fn job(
+        bytes: usize,
+        is_background: bool,
+    ) -> (MutationJob, mpsc::Receiver<(u64, ReplicaResult)>) {
+        let (sender, reply) = mpsc::channel();
         let key = Key::new("k").unwrap();
         let record = Record::new(
             &key,
@@ -553,21 +600,26 @@ mod tests {
         (
             MutationJob {
                 mutation: Mutation::Write { token: Token(0), key, record },
-                reply_to: MutationReplyTo::Caller(caller),
+                reply_to: MutationReplyTo::Replica(ReplyTo::new(Arc::new(ChannelInbox(sender)), 0)),
                 kind: if is_background { CallKind::Background } else { CallKind::Client },
             },
-            result,
+            reply,
         )
+    }
+
+    fn admits(queue: &WriteQueue, bytes: usize) -> bool {
+        let (job, reply) = job(bytes, false);
+        queue.push([job].into_iter());
+
+        let Ok((_, refusal)) = reply.try_recv() else { return true };
+        assert_eq!(refusal, Ok(ReplicaReply::Refused(Refusal::Overloaded)));
+        false
     }
 
     #[test]
     fn write_queue_limits_bytes_but_accepts_one_large_write() {
         let queue = WriteQueue::new(WAITING_BYTES_MAX);
-        let push = |bytes| {
-            let (job, mut result) = job(bytes, false);
-            queue.push([job].into_iter(), usize::MAX);
-            result.try_recv().is_err()
-        };
+        let push = |bytes| admits(&queue, bytes);
 
         assert!(push(WAITING_BYTES_MAX + 1));
         assert!(!push(SMALL_VALUE_BYTES_MAX + 1));
@@ -580,11 +632,34 @@ mod tests {
     }
 
     #[test]
+    fn small_writes_and_one_large_write_do_not_exclude_each_other() {
+        let queue = WriteQueue::new(WAITING_BYTES_MAX);
+
+        assert!(admits(&queue, 100));
+        assert!(admits(&queue, 2 * WAITING_BYTES_MAX));
+        assert!(admits(&queue, 100));
+        assert!(!admits(&queue, 2 * WAITING_BYTES_MAX));
+    }
+
+    #[test]
+    fn own_work_is_never_rejected_and_does_not_fill_the_queue() {
+        let queue = WriteQueue::new(WAITING_BYTES_MAX);
+        let own_work_is_queued = || {
+            let page = job(2 * WAITING_BYTES_MAX, false).0.mutation;
+            submit_mutation(&queue, page).now_or_never().is_none()
+        };
+
+        assert!(admits(&queue, WAITING_BYTES_MAX / 2));
+        assert!(own_work_is_queued());
+        assert!(admits(&queue, WAITING_BYTES_MAX / 2));
+        assert!(!admits(&queue, WAITING_BYTES_MAX / 2));
+        assert!(own_work_is_queued());
+    }
+
+    #[test]
     fn low_priority_writes_use_small_batches_while_others_write() {
         let queue = WriteQueue::new(WAITING_BYTES_MAX);
-        let push = |is_background, count| {
-            queue.push((0..count).map(|_| job(1, is_background).0), usize::MAX)
-        };
+        let push = |is_background, count| queue.push((0..count).map(|_| job(1, is_background).0));
         let take = |mut last_foreground_at| {
             let jobs = queue.wait_for_work(&mut last_foreground_at).unwrap().1;
             let low_priority = jobs.iter().filter(|job| job.kind.is_background()).count();
@@ -605,7 +680,7 @@ mod tests {
         assert_eq!(take(a_moment_ago), (0, LOW_PRIORITY_BATCH_MAX));
 
         let large = job(LOW_PRIORITY_BYTES_MAX, true).0;
-        queue.push([large].into_iter(), usize::MAX);
+        queue.push([large].into_iter());
         std::iter::repeat_with(|| take(a_moment_ago))
             .find(|(_, low_priority)| *low_priority < LOW_PRIORITY_BATCH_MAX)
             .unwrap();
@@ -616,11 +691,11 @@ mod tests {
     fn new_topology_waits_for_all_earlier_writes() {
         let queue = WriteQueue::new(WAITING_BYTES_MAX);
         let other = MutationJob { mutation: Mutation::ReserveClock(Hlc(1)), ..job(0, false).0 };
-        queue.push([job(5, true).0, other].into_iter(), usize::MAX);
+        queue.push([job(5, true).0, other].into_iter());
         assert_eq!(queued_bytes(&queue), [0, 5]);
 
         let newer = MutationJob { mutation: Mutation::Topology(topology(1)), ..job(0, false).0 };
-        queue.push([newer].into_iter(), usize::MAX);
+        queue.push([newer].into_iter());
 
         let jobs = queue.wait_for_work(&mut None).unwrap().1;
         assert_eq!(jobs.len(), 3);

@@ -1,6 +1,6 @@
 //! Storage operations for transferring slots between nodes.
 
-use a3_types::{Floor, Key, ResultId, Slot, SlotEntry, SlotSet, StoredResult, Token};
+use a3_types::{Floor, Key, LeafSet, ResultId, Slot, SlotEntry, SlotSet, StoredResult, Token};
 
 use super::StoreFuture;
 
@@ -20,6 +20,17 @@ pub trait TransferStore: Send + Sync {
     /// Fails with `Damaged` if any record or register on the page is damaged, because a transfer
     /// must be complete.
     fn slot_page(&self, slot: Slot, after: Option<Key>) -> StoreFuture<SlotPage>;
+
+    /// Like [`Self::slot_page`], but the store may leave out the records that are not in `leaves`,
+    /// to avoid reading their values.
+    fn slot_page_for_leaves(
+        &self,
+        slot: Slot,
+        _leaves: LeafSet,
+        after: Option<Key>,
+    ) -> StoreFuture<SlotPage> {
+        self.slot_page(slot, after)
+    }
 
     /// Merges another replica's entries into this store. For each key, it keeps the newer record,
     /// the higher Paxos promise, and the state that was accepted under the higher ballot. Always

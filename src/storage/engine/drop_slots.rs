@@ -26,9 +26,8 @@
 use a3_types::{HashSum, Key, Leaf, Slot, TokenSeed};
 use rusqlite::{Connection, OptionalExtension, params};
 
-use super::{Batch, MutationOutcome};
+use super::{Batch, MutationOutcome, STEP_BYTES_MAX};
 use crate::index::hashtree::HashTreeChange;
-use crate::tables::record;
 use crate::tables::register::{self, RegisterHead};
 use crate::tables::row::{self, LoadedRow};
 use crate::tables::slot_count::{RowSize, SlotCount};
@@ -36,8 +35,6 @@ use crate::tables::slot_walk::{self, RowPlacement, SlotWalk};
 
 /// One step drops at most this many records and this many registers.
 pub(crate) const STEP_ROWS_MAX: usize = 256;
-/// The maximum content size of the rows in one step. A single row may exceed it.
-const STEP_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
 impl Batch<'_> {
     /// Drops the next batch of the slot's records and registers.
@@ -58,6 +55,7 @@ impl Batch<'_> {
             (registers, has_more) = next_registers(conn, slot)?;
             dropped += registers.len() as u64;
             for register in &registers {
+                self.count_touched(register.large_bytes);
                 drop_register(conn, slot, register)?;
             }
         }
@@ -76,7 +74,7 @@ impl Batch<'_> {
         let is_in_own_slot = stored_slot == i64::from(slot.0) && token.slot() == slot;
         if is_in_own_slot
             && let Ok(key) = Key::new(raw_key.clone())
-            && let Some(found) = record::verify(&self.engine.conn, slot, &key)?
+            && let Some(found) = self.verify_record(slot, &key)?
             && found.intact_row.is_some()
         {
             return self.delete_record(token, &key, &found);
@@ -152,6 +150,7 @@ fn next_records(
 struct RegisterRow {
     raw_key: Vec<u8>,
     is_intact: bool,
+    large_bytes: u64,
 }
 
 /// Returns the next batch of the slot's Paxos registers, and whether there may be more. Skips
@@ -172,8 +171,10 @@ fn next_registers(conn: &Connection, slot: Slot) -> rusqlite::Result<(Vec<Regist
 
         let raw_key = row::bytes_of(row.get_ref(1)?).unwrap_or_default().to_vec();
         let large_bytes = row.get_ref(register::HEAD_COLUMN_COUNT)?.as_i64_or_null().ok().flatten();
-        bytes += large_bytes.map_or(0, |bytes| bytes.max(0) as u64);
-        found.push(RegisterRow { raw_key, is_intact: RegisterHead::from_row(row).is_some() });
+        let large_bytes = large_bytes.map_or(0, |bytes| bytes.max(0) as u64);
+        let is_intact = RegisterHead::from_row(row).is_some();
+        bytes += large_bytes;
+        found.push(RegisterRow { raw_key, is_intact, large_bytes });
         if found.len() == STEP_ROWS_MAX || bytes >= STEP_BYTES_MAX {
             return Ok((found, true));
         }

@@ -15,7 +15,6 @@ use rusqlite::{Connection, params};
 
 use crate::engine::{Batch, MutationOutcome};
 use crate::metrics::{Metrics, read_error};
-use crate::tables::record;
 use crate::tables::row::LoadedRow;
 
 pub(crate) const PUT_EXPIRY: &str = "REPLACE INTO ends VALUES (?1, ?2, ?3)";
@@ -60,7 +59,7 @@ impl Batch<'_> {
         Ok(())
     }
 
-    /// Replaces at most `limit` expired values with their tombstones.
+    /// Replaces at most `limit` expired values with their tombstones, or fewer if they are large.
     pub(crate) fn expire_due(
         &mut self,
         now: Hlc,
@@ -76,6 +75,9 @@ impl Batch<'_> {
 
         let mut tombstones = Vec::with_capacity(due.len());
         for (expires_at_ms, token, raw_key) in due {
+            if self.is_step_full() {
+                break;
+            }
             match self.expire_one(now, expires_at_ms, Token(token as u64), &raw_key)? {
                 Some(tombstone) => tombstones.push(tombstone),
                 None => {
@@ -99,7 +101,7 @@ impl Batch<'_> {
         key: &[u8],
     ) -> rusqlite::Result<Option<(Key, Record)>> {
         let Ok(key) = Key::new(key.to_vec()) else { return Ok(None) };
-        let found = record::verify(&self.engine.conn, token.slot(), &key)?;
+        let found = self.verify_record(token.slot(), &key)?;
         let stored = found.as_ref().and_then(LoadedRow::record);
         let due = stored.filter(|record| {
             record.expires_at_ms() == Some(expires_at_ms as u64) && record.is_expired(now)

@@ -16,6 +16,18 @@ use crate::tables::hint::{self, LoadedHint};
 use crate::tables::row::{self, RecordColumns};
 
 impl Batch<'_> {
+    /// Finds and verifies a hint, which reads all of its value.
+    fn verify_hint(
+        &self,
+        target: NodeNum,
+        slot: Slot,
+        key: &Key,
+    ) -> rusqlite::Result<Option<LoadedHint>> {
+        let found = hint::verify(&self.engine.conn, target, slot, key)?;
+        self.count_touched(found.as_ref().map_or(0, |hint| hint.row.size.bytes));
+        Ok(found)
+    }
+
     pub(super) fn store_hint(
         &mut self,
         target: NodeNum,
@@ -25,7 +37,7 @@ impl Batch<'_> {
         counted: bool,
     ) -> rusqlite::Result<ReplicaReply> {
         let conn = &self.engine.conn;
-        let found = hint::verify(conn, target, slot, key)?;
+        let found = self.verify_hint(target, slot, key)?;
         let stored = found.as_ref().and_then(|hint| hint.row.record());
         if found.is_some() && stored.is_none() {
             self.metrics.report_damaged_row(slot, key, &"hint checksum mismatch");
@@ -95,6 +107,9 @@ impl Batch<'_> {
         for target in targets {
             let mut removed = 0;
             for (slot, key) in self.expired_hints(target, kept_before_ms, limit - dropped)? {
+                if self.is_step_full() {
+                    break;
+                }
                 removed += u64::from(self.remove_hint(target, slot, &key, |_| true)?);
             }
 
@@ -136,7 +151,7 @@ impl Batch<'_> {
         matches: impl FnOnce(&LoadedHint) -> bool,
     ) -> rusqlite::Result<bool> {
         let conn = &self.engine.conn;
-        let found = hint::verify(conn, target, slot, key)?;
+        let found = self.verify_hint(target, slot, key)?;
         let Some(hint) = found.filter(matches) else { return Ok(false) };
 
         conn.prepare_cached("DELETE FROM hints WHERE target = ?1 AND slot = ?2 AND key = ?3")?

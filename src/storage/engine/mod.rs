@@ -6,6 +6,8 @@
 //!   `Ok`, at which point it is as durable as `durability` requires.
 //! - Each mutation is atomic, too. If one hits a damaged page, SQLite refuses to commit, so the
 //!   batch is rolled back and retried without that mutation.
+//! - Work is measured in the bytes that it *touches*, whether it writes, reads or frees them. A
+//!   tombstone is tiny, but storing it verifies and frees the value that it replaces.
 //! - The engine must not be used after [`BatchError::Failed`]. The operating system discards pages
 //!   that it failed to write, so a later successful sync proves nothing.
 
@@ -48,6 +50,11 @@ use super::tables::row::{self, LoadedRow, RecordColumns};
 use super::tables::{record, singletons, tokens};
 use crate::OpenError;
 pub use mutation::{BatchTime, Mutation, MutationOutcome, to_mutation};
+
+/// One of the writer's transactions takes no further mutation once it has touched this many bytes.
+pub(crate) const BATCH_BYTES_MAX: u64 = 16 * 1024 * 1024;
+/// A step of the node's own cleanup takes no further row once it has touched this many bytes.
+pub(crate) const STEP_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
 /// The write connection, and the in-memory state that is updated with each commit.
 pub struct Engine {
@@ -139,15 +146,26 @@ impl Engine {
         now: BatchTime,
         mutations: &[Mutation],
     ) -> Result<Vec<MutationOutcome>, BatchError> {
+        self.apply_up_to(u64::MAX, now, mutations.iter())
+    }
+
+    /// Like [`Self::apply`], but commits as soon as the transaction has touched `bytes_max` bytes.
+    /// The mutations that get no outcome have not been applied.
+    pub(crate) fn apply_up_to<'m>(
+        &mut self,
+        bytes_max: u64,
+        now: BatchTime,
+        mutations: impl Iterator<Item = &'m Mutation> + Clone,
+    ) -> Result<Vec<MutationOutcome>, BatchError> {
         let forces_sync =
-            self.durability == SyncMode::Normal && mutations.iter().any(Mutation::always_syncs);
+            self.durability == SyncMode::Normal && mutations.clone().any(Mutation::always_syncs);
         if forces_sync {
             self.set_sync_mode(SyncMode::Full)?;
         }
 
         let mut damaged = Vec::new();
         let result = loop {
-            let abort = match self.try_apply(now, mutations, &damaged) {
+            let abort = match self.try_apply(bytes_max, now, mutations.clone(), &damaged) {
                 Ok(outcomes) => break Ok(outcomes),
                 Err(abort) => abort,
             };
@@ -184,18 +202,22 @@ impl Engine {
     }
 
     /// Runs one transaction, skipping the mutations whose indexes are in `damaged`.
-    fn try_apply(
+    fn try_apply<'m>(
         &self,
+        bytes_max: u64,
         now: BatchTime,
-        mutations: &[Mutation],
+        mutations: impl Iterator<Item = &'m Mutation>,
         damaged: &[usize],
     ) -> Result<Vec<MutationOutcome>, BatchAbort> {
         // Keep recounts and checkpoints from starting in the middle of the transaction.
         let _gate = self.counters.commit_lock();
         let mut batch = Batch::begin(self, now)?;
 
-        let mut outcomes = Vec::with_capacity(mutations.len());
-        for (index, mutation) in mutations.iter().enumerate() {
+        let mut outcomes = Vec::with_capacity(mutations.size_hint().0);
+        for (index, mutation) in mutations.enumerate() {
+            if batch.touched_bytes.get() >= bytes_max {
+                break;
+            }
             if damaged.contains(&index) {
                 outcomes.push(MutationOutcome::Damaged);
                 continue;
@@ -307,6 +329,10 @@ pub(crate) struct Batch<'e> {
     disk_changes: Vec<DiskChange>,
     /// The reason to report to the commit observer for the current mutation's changes.
     reason: DiskChangeReason,
+    /// The total size of the rows that this batch has written, read or freed.
+    touched_bytes: Cell<u64>,
+    /// The value of `touched_bytes` when the current mutation began.
+    touched_before_step: u64,
 }
 
 impl<'e> Batch<'e> {
@@ -329,7 +355,25 @@ impl<'e> Batch<'e> {
             cached_rows: Vec::new(),
             disk_changes: Vec::new(),
             reason: DiskChangeReason::Request,
+            touched_bytes: Cell::new(0),
+            touched_before_step: 0,
         })
+    }
+
+    fn count_touched(&self, bytes: u64) {
+        self.touched_bytes.set(self.touched_bytes.get().saturating_add(bytes));
+    }
+
+    /// Whether the current mutation should leave its remaining rows to the next step.
+    fn is_step_full(&self) -> bool {
+        self.touched_bytes.get() - self.touched_before_step >= STEP_BYTES_MAX
+    }
+
+    /// Finds and verifies a key's row, which reads all of its value.
+    fn verify_record(&self, slot: Slot, key: &Key) -> rusqlite::Result<Option<LoadedRow>> {
+        let found = record::verify(&self.engine.conn, slot, key)?;
+        self.count_touched(found.as_ref().map_or(0, |row| row.size.bytes));
+        Ok(found)
     }
 
     fn apply(&mut self, mutation: &Mutation) -> rusqlite::Result<MutationOutcome> {
@@ -338,6 +382,8 @@ impl<'e> Batch<'e> {
         let conn = &self.engine.conn;
         let done = |()| Done;
         self.reason = mutation.reason();
+        self.touched_before_step = self.touched_bytes.get();
+        self.count_touched(mutation.content_bytes() as u64);
 
         match mutation {
             Mutation::Write { token, key, record } => self.write(*token, key, record).map(Reply),
@@ -409,7 +455,7 @@ impl<'e> Batch<'e> {
         floor: Option<&Floor>,
     ) -> rusqlite::Result<ReplicaReply> {
         let slot = token.slot();
-        let found = record::verify(&self.engine.conn, slot, key)?;
+        let found = self.verify_record(slot, key)?;
         let stored = found.as_ref().and_then(LoadedRow::record);
 
         let rule = match (&found, stored) {

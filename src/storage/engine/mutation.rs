@@ -54,7 +54,7 @@ pub enum Mutation {
     /// Deletes each of these hints if it still has the given version or is damaged.
     ForgetHints(Vec<(NodeNum, Slot, Key, Version)>),
     /// Deletes at most `limit` hints that were stored before the given time and did not count
-    /// toward a quorum.
+    /// toward a quorum, or fewer if they are large.
     DropHints {
         kept_before_ms: u64,
         limit: u64,
@@ -71,7 +71,7 @@ pub enum Mutation {
     Mark(u64),
     /// Lowers the stored upper bound on this node's timestamps to the last one actually issued.
     ReleaseClock(Hlc),
-    /// Replaces at most `limit` expired values with their tombstones.
+    /// Replaces at most `limit` expired values with their tombstones, or fewer if they are large.
     ExpireDue {
         now: Hlc,
         limit: usize,

@@ -12,9 +12,9 @@ use a3_types::{DropRequest, DropResult, Floor, Hlc, Key, Slot, SlotFloor, TokenS
 
 use super::Batch;
 use crate::query::tombstones::PurgeCandidate;
+use crate::tables::floors;
 use crate::tables::register::{self, RegisterReadError};
 use crate::tables::row::LoadedRow;
-use crate::tables::{floors, record};
 
 impl Batch<'_> {
     /// Returns the slot's purge state, including this batch's uncommitted changes.
@@ -107,7 +107,7 @@ impl Batch<'_> {
         };
         let promised = register.as_ref().map(|(promised, _)| *promised);
 
-        let found = record::verify(&self.engine.conn, slot, key)?;
+        let found = self.verify_record(slot, key)?;
         let token = key.token(seed);
         if found.as_ref().is_some_and(|row| row.intact_row.is_none() || token.slot() != slot) {
             // Leave a damaged or misplaced row alone, since we cannot tell whether it is safe to

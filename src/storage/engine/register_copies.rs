@@ -18,8 +18,6 @@ use crate::tables::row::{self, INLINE_BYTES_MAX};
 
 /// The maximum number of registers that one cleanup step visits.
 const STEP_ROWS_MAX: usize = 64;
-/// A cleanup step stops once it has read this many bytes of values.
-const STEP_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
 const SELECT_NEXT_REGISTER: &str = "SELECT slot, key, ifnull(large_bytes, 0) FROM registers \
      WHERE (slot, key) > (?1, ?2) ORDER BY slot, key LIMIT 1";
@@ -67,8 +65,7 @@ impl Batch<'_> {
             row.and_then(|row| stub::replace_if_redundant(key, accepted, row, INLINE_BYTES_MAX));
         let Some(stub) = stub else { return Ok(None) };
 
-        let is_intact =
-            record::verify(conn, slot, key)?.is_some_and(|row| row.intact_row.is_some());
+        let is_intact = self.verify_record(slot, key)?.is_some_and(|row| row.intact_row.is_some());
         Ok(is_intact.then_some(stub))
     }
 
@@ -138,11 +135,10 @@ impl Batch<'_> {
         let Some(mut cursor) = cursor.optional()? else { return Ok(()) };
 
         let mut rows = 0;
-        let mut bytes = 0;
-        while rows < STEP_ROWS_MAX && bytes < STEP_BYTES_MAX {
+        while rows < STEP_ROWS_MAX && !self.is_step_full() {
             let after = params![cursor.slot, cursor.key];
             let next = conn.prepare_cached(SELECT_NEXT_REGISTER)?.query_row(after, |row| {
-                bytes += u64::from(row.get::<_, u32>(2).unwrap_or(0));
+                self.count_touched(row.get::<_, u32>(2).unwrap_or(0).into());
                 Cursor::from_row(row)
             });
             // A damaged key can move the cursor backward, in which case we abandon the cleanup.
@@ -151,7 +147,7 @@ impl Batch<'_> {
 
             cursor = next;
             rows += 1;
-            bytes += self.drop_legacy_register_value(&cursor)?;
+            self.count_touched(self.drop_legacy_register_value(&cursor)?);
         }
 
         conn.execute("INSERT INTO old_copies VALUES (?1, ?2)", params![cursor.slot, cursor.key])?;

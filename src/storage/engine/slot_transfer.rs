@@ -11,7 +11,7 @@
 use std::fmt::Display;
 
 use a3_ports::{SlotEntry, SlotPage, StoreError};
-use a3_types::{Floor, Key, Record, Slot, Token, TokenSeed};
+use a3_types::{Floor, Key, LeafSet, Record, Slot, Token, TokenSeed};
 use rusqlite::{Connection, params};
 
 use super::{Batch, MutationOutcome};
@@ -31,6 +31,7 @@ const SELECT_KEYS: &str = "SELECT key FROM records WHERE slot = ?1 AND key > ?2 
      UNION SELECT key FROM registers WHERE slot = ?1 AND key > ?2 ORDER BY key LIMIT ?3";
 
 /// Returns the next page of the slot's records and registers, starting past the key `after`.
+/// Records outside `leaves` are not read.
 ///
 /// # Errors
 /// Returns [`StoreError::Damaged`] if any part of the page is damaged.
@@ -40,11 +41,14 @@ pub(crate) fn read_page(
     seed: Option<TokenSeed>,
     floors: &FloorTable,
     slot: Slot,
+    leaves: LeafSet,
     after: Option<&Key>,
 ) -> Result<SlotPage, StoreError> {
     let damaged = |error| read_error(metrics, error);
+    let wants_record = |key: &Key| seed.is_none_or(|seed| leaves.contains(key.token(seed)));
+
     conn.execute_batch("BEGIN").map_err(damaged)?;
-    let page = read_entries(conn, slot, after).and_then(|(entries, next)| {
+    let page = read_entries(conn, slot, after, wants_record).and_then(|(entries, next)| {
         check_complete(conn, seed, slot, after, next.as_ref())?;
         Ok((entries, next))
     });
@@ -96,6 +100,7 @@ fn read_entries(
     conn: &Connection,
     slot: Slot,
     after: Option<&Key>,
+    wants_record: impl Fn(&Key) -> bool,
 ) -> Result<(Vec<SlotEntry>, Option<Key>), UnreadableRow> {
     let mut select = conn.prepare_cached(SELECT_KEYS)?;
     let after = after.map_or(&[][..], Key::as_bytes);
@@ -111,7 +116,10 @@ fn read_entries(
             return Err(UnreadableRow::restorable("unreadable", "invalid key"));
         };
 
-        let entry = read_entry(conn, slot, key)?;
+        let record = if wants_record(&key) { read_record(conn, slot, &key)? } else { None };
+        let register = register::read(conn, slot, &key).map_err(|e| UnreadableRow::new(&key, e))?;
+
+        let entry = (key, record, register);
         bytes += approximate_size(&entry);
         entries.push(entry);
     }
@@ -121,16 +129,13 @@ fn read_entries(
     Ok((entries, next))
 }
 
-fn read_entry(conn: &Connection, slot: Slot, key: Key) -> Result<SlotEntry, UnreadableRow> {
-    let record = match record::load(conn, slot, &key) {
-        Ok(Some(LoadedRow { intact_row: Some(intact), .. })) => Some(intact.record),
-        Ok(None) => None,
-        Ok(Some(_)) => return Err(UnreadableRow::restorable(&key, "checksum mismatch")),
-        Err(error) => return Err(UnreadableRow::new(&key, error)),
-    };
-
-    let register = register::read(conn, slot, &key).map_err(|e| UnreadableRow::new(&key, e))?;
-    Ok((key, record, register))
+fn read_record(conn: &Connection, slot: Slot, key: &Key) -> Result<Option<Record>, UnreadableRow> {
+    match record::load(conn, slot, key) {
+        Ok(Some(LoadedRow { intact_row: Some(intact), .. })) => Ok(Some(intact.record)),
+        Ok(None) => Ok(None),
+        Ok(Some(_)) => Err(UnreadableRow::restorable(key, "checksum mismatch")),
+        Err(error) => Err(UnreadableRow::new(key, error)),
+    }
 }
 
 fn approximate_size((key, record, register): &SlotEntry) -> usize {
@@ -204,7 +209,7 @@ impl Batch<'_> {
     ) -> rusqlite::Result<u64> {
         let mut dropped = 0;
         for (token, key) in keys {
-            let found = record::verify(&self.engine.conn, token.slot(), key)?;
+            let found = self.verify_record(token.slot(), key)?;
             let covers = |record: &Record| floor.covers(&record.version, record.written);
             if let Some(found) = found.filter(|found| found.record().is_some_and(covers)) {
                 self.delete_record(*token, key, &found)?;

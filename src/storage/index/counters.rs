@@ -320,6 +320,14 @@ impl Counters {
         };
     }
 
+    /// Returns the total size of a slot's records, or `None` if it has not been counted yet.
+    pub(crate) fn stored_bytes(&self, slot: Slot) -> Option<u64> {
+        let rows = self.record_counters.lock();
+        rows.recounts[slot.index()]
+            .has_exact_totals
+            .then(|| rows.slot_counts[slot.index()].bytes.max(0) as u64)
+    }
+
     /// Returns the number of tombstones in a slot, or `None` if it has not been counted yet.
     pub(crate) fn tombstone_count(&self, slot: Slot) -> Option<u64> {
         let rows = self.record_counters.lock();

@@ -62,7 +62,7 @@ impl HintStore for SqliteStore {
 
                 metrics.hints_dropped.increment(dropped);
                 total += dropped;
-                if dropped < HINTS_PER_TRANSACTION {
+                if dropped == 0 {
                     return Ok(total);
                 }
             }

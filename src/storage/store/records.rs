@@ -22,9 +22,8 @@ use crate::query::scan;
 use crate::reader::{PointRead, reply_from_cache};
 use crate::writer::{MutationJob, MutationReplyTo, dropped_row_count, submit_mutation};
 
-/// The capacity of both the write queue and the read queue. Excess requests are rejected as
-/// `Overloaded`.
-const QUEUE_LEN_MAX: usize = 65_536;
+/// The capacity of the read queue. Excess requests are rejected as `Overloaded`.
+const READ_QUEUE_LEN_MAX: usize = 65_536;
 
 impl RecordStore for SqliteStore {
     fn submit(&self, batch: Submissions) {
@@ -52,12 +51,12 @@ impl RecordStore for SqliteStore {
 
         if !reads.is_empty() {
             self.status.metrics.cache_misses.increment(reads.len() as u64);
-            for (read, refusal) in self.read_queue.push(reads.into_iter(), QUEUE_LEN_MAX) {
+            for (read, refusal) in self.read_queue.push(reads.into_iter(), READ_QUEUE_LEN_MAX) {
                 read.reply_to.send(Ok(ReplicaReply::Refused(refusal)));
             }
         }
         if !jobs.is_empty() {
-            self.write_queue.push(jobs.into_iter(), QUEUE_LEN_MAX);
+            self.write_queue.push(jobs.into_iter());
         }
     }
 
@@ -121,19 +120,28 @@ impl RecordStore for SqliteStore {
     }
 
     fn expire_values(&self, now: Hlc, limit: usize) -> StoreFuture<Vec<(Key, Record)>> {
-        // Usually nothing has expired, so check with a read before involving the writer.
-        let is_due =
-            self.read_pool.read(move |conn, metrics| has_expired_values(conn, metrics, now));
+        let read_pool = self.read_pool.clone();
         let writes = self.write_queue.clone();
 
         async move {
-            if !is_due.await? {
-                return Ok(Vec::new());
+            // Usually nothing has expired, so check with a read before involving the writer. A
+            // short step proves nothing: it may have met large values, or stale entries.
+            let is_due = move |conn: &_, metrics: &_| has_expired_values(conn, metrics, now);
+
+            let mut tombstones = Vec::new();
+            // Every step removes an entry from the list, unless the list is damaged.
+            for _ in 0..limit {
+                if tombstones.len() == limit || !read_pool.read(is_due).await? {
+                    break;
+                }
+
+                let step = Mutation::ExpireDue { now, limit: limit - tombstones.len() };
+                let MutationOutcome::Ended(ended) = submit_mutation(&writes, step).await? else {
+                    break;
+                };
+                tombstones.extend(ended);
             }
-            match submit_mutation(&writes, Mutation::ExpireDue { now, limit }).await? {
-                MutationOutcome::Ended(tombstones) => Ok(tombstones),
-                _ => Ok(Vec::new()),
-            }
+            Ok(tombstones)
         }
         .boxed()
     }

@@ -8,9 +8,9 @@ use a3_ports::{
 };
 use a3_protocol::repair::purge::RegisterRetention;
 use a3_types::{
-    DropRequest, DropResult, Floor, HashSum, Hlc, Key, Leaf, NodeNum, Record, ResultId, ScanPage,
-    ScanRequest, SealResult, Slot, SlotFloor, SlotSet, SlotSurvey, StoredResult, Token, TokenSeed,
-    Version,
+    DropRequest, DropResult, Floor, HashSum, Hlc, Key, Leaf, LeafSet, NodeNum, Record, ResultId,
+    ScanPage, ScanRequest, SealResult, Slot, SlotFloor, SlotSet, SlotSurvey, StoredResult, Token,
+    TokenSeed, Version,
 };
 
 use crate::engine::{expiry, slot_transfer};
@@ -103,7 +103,8 @@ impl Rows for SqlRows {
     fn slot(&self, seed: TokenSeed, slot: Slot) -> Vec<SlotEntry> {
         let Engine { conn, metrics, floors, .. } = &self.0;
         let page =
-            slot_transfer::read_page(conn, metrics, Some(seed), floors, slot, None).expect(INTACT);
+            slot_transfer::read_page(conn, metrics, Some(seed), floors, slot, LeafSet::ALL, None)
+                .expect(INTACT);
         assert!(page.next.is_none(), "the slot should fit in one page");
         page.entries
     }

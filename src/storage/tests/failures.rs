@@ -331,7 +331,7 @@ fn store_accepts_no_writes_after_a_failed_commit() {
             reply_to: MutationReplyTo::Replica(ReplyTo::new(inbox.clone(), tag)),
             kind: CallKind::Client,
         };
-        queue.push([job].into_iter(), 10);
+        queue.push([job].into_iter());
     };
     // A batch ends at its limit of bytes or mutations. Here each run of the writer is one batch.
     let writer = |engine| WriterThread {
@@ -363,7 +363,6 @@ fn store_accepts_no_writes_after_a_failed_commit() {
             kind: CallKind::Client,
         }]
         .into_iter(),
-        10,
     );
     queue.close();
 

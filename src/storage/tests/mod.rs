@@ -7,6 +7,7 @@ mod damage;
 mod dropping;
 mod durability;
 mod failures;
+mod large_values;
 mod model;
 mod purge;
 pub(crate) mod rare;
@@ -122,7 +123,7 @@ fn read(text: &str) -> ReplicaRequest {
     ReplicaRequest::Read { key: key(text), part: ReadPart::Record, hints: false }
 }
 
-struct ChannelInbox(mpsc::Sender<(u64, ReplicaResult)>);
+pub(crate) struct ChannelInbox(pub(crate) mpsc::Sender<(u64, ReplicaResult)>);
 
 impl Inbox for ChannelInbox {
     fn deliver(&self, tag: u64, reply: ReplicaResult) {

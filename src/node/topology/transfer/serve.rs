@@ -75,7 +75,7 @@ impl SlotTransfer {
         let page = self
             .parts
             .store
-            .slot_page(slot, after)
+            .slot_page_for_leaves(slot, leaves, after)
             .await
             .map_err(|e| refusal_error(e.to_string()))?;
         let mut entries = page.entries;
