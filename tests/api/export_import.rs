@@ -526,3 +526,26 @@ async fn long_body_is_imported_line_by_line() {
         [5_000, 0, 5_000, 0, 0, 0]
     );
 }
+
+#[tokio::test]
+async fn small_node_imports_values_at_and_above_its_limit() {
+    let mut setup = Setup { rf: 1, ..Setup::default() };
+    setup.http.value_bytes_max = 1 << 20;
+    setup.http.memory = a3_types::memory::MemoryPlan::from_budget(64 << 20);
+    let cluster = Cluster::start(1, setup).await;
+    let node = cluster.at(1);
+
+    // The first import takes the whole pool. Only a line with a version may exceed the limit.
+    let import = async |name: &str, value_bytes: usize| {
+        let value = "AAAA".repeat(value_bytes / 3);
+        let version = "018f3c5a1b2c0000-1-0";
+        let record =
+            |n| json!({"key": format!("{name}{n}"), "value_base64": value, "version": version});
+        let body: String = (0..3).map(|n| line(&record(n))).collect();
+
+        let result = imported(&node, "", body).await;
+        assert_eq!(result["stored"], 3, "{result}");
+    };
+    import("at-limit", 1 << 20).await;
+    import("above-limit", 2 << 20).await;
+}

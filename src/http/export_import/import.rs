@@ -3,7 +3,7 @@
 //! Invariants:
 //! - Only one partial line and the lines being written are kept in memory (see
 //!   `a3_node::kv::import`), so a fast client has to wait. This memory is reserved from the request
-//!   body budget. The reservation grows if a line exceeds the current value size limit. With
+//!   body budget. The reservation grows while a line exceeds the current value size limit. With
 //!   `key_column`, the import also keeps hashes of the first million keys.
 //! - The body has no size limit and no overall deadline. Instead, the normal body timeout applies
 //!   to each pause in the upload.
@@ -34,10 +34,11 @@ use super::recognition::BodyRecordReader;
 use super::result::ImportTally;
 use super::{FORMAT, LINE_BYTES_MAX, TransferFormat, line_bytes_max};
 use crate::http::problem::{Code, Problem};
+use crate::http::request::body::BodyMemory;
 use crate::http::request::parameter::{FLAG, PREFIX};
 use crate::http::request::query::parameters;
 use crate::http::request::sender::TokenHolder;
-use crate::http::request::shares::{Requester, Share};
+use crate::http::request::shares::Requester;
 use crate::http::response::failure::{FailedOperation, failure_problem};
 use crate::http::{Api, ApiState};
 use crate::rest::problem::ImportBody;
@@ -158,7 +159,8 @@ pub(super) async fn import(State(api): Api, request: Request) -> Result<Json<Imp
         tally: &tally,
         at_eof: false,
         normal_line_bytes,
-        long_line_memory: None,
+        long_line_memory: BodyMemory::default(),
+        reserved_line_bytes: normal_line_bytes,
     };
 
     let new_writes = match (params.if_absent, params.linearizable) {
@@ -261,9 +263,11 @@ struct ImportSource<'a> {
     at_eof: bool,
     /// The maximum length of a line whose value is within the current size limits.
     normal_line_bytes: usize,
-    /// Extra memory, reserved once a line exceeds `normal_line_bytes`. An export can contain such
-    /// lines if their values were stored before `VALUE_BYTES_MAX` was lowered.
-    long_line_memory: Option<Share>,
+    /// Extra memory, reserved while a line exceeds `normal_line_bytes`. An export contains such
+    /// lines for Terraform states, and for values stored before `VALUE_BYTES_MAX` was lowered.
+    long_line_memory: BodyMemory,
+    /// The line length that the reserved memory covers.
+    reserved_line_bytes: usize,
 }
 
 impl ImportSource<'_> {
@@ -285,6 +289,7 @@ impl ImportSource<'_> {
                 }
                 return Ok(None);
             }
+            self.reserve_for_partial_line().await?;
             self.read_chunk().await?;
         }
     }
@@ -348,6 +353,24 @@ impl ImportSource<'_> {
         Ok(())
     }
 
+    /// Adjusts the reserved memory to the line that is being read, waiting if necessary.
+    async fn reserve_for_partial_line(&mut self) -> Result<(), Problem> {
+        let line_bytes = self.records.buffered_bytes();
+        if line_bytes <= self.normal_line_bytes {
+            // Any long line has been written by now, and other bodies may be waiting for its memory.
+            self.long_line_memory = BodyMemory::default();
+            self.reserved_line_bytes = self.normal_line_bytes;
+        } else if line_bytes > self.reserved_line_bytes {
+            // A line is in memory twice: as text, and as the decoded value.
+            let extra_bytes = 2 * (line_bytes - self.reserved_line_bytes);
+            let client = self.client.as_bulk();
+            let budget = &self.api.body_budget;
+            budget.grow_reservation(&mut self.long_line_memory, &client, extra_bytes).await?;
+            self.reserved_line_bytes = line_bytes;
+        }
+        Ok(())
+    }
+
     /// Waits for the next chunk of the body and feeds it to the parser.
     async fn read_chunk(&mut self) -> Result<(), Problem> {
         let chunk = tokio::select! {
@@ -364,12 +387,6 @@ impl ImportSource<'_> {
         self.at_eof = chunk.is_none();
         self.records.push(chunk.unwrap_or_default(), self.at_eof)?;
         self.tally.lock().set_format(self.records.format_description());
-
-        if self.long_line_memory.is_none() && self.records.buffered_bytes() > self.normal_line_bytes
-        {
-            let extra_bytes = 2 * (LINE_BYTES_MAX - self.normal_line_bytes);
-            self.long_line_memory = Some(self.api.body_budget.reserve(&self.client, extra_bytes)?);
-        }
         Ok(())
     }
 }

@@ -1,6 +1,7 @@
 //! Parses NDJSON incrementally. An oversized line is reported and skipped without being buffered in
 //! full.
 
+use a3_types::limits::HUGE_VALUE_BYTES_MIN;
 use bytes::{Buf, Bytes, BytesMut};
 
 use super::json_record::parse_line;
@@ -49,6 +50,11 @@ impl NdjsonLineReader {
     pub(super) fn next_line(&mut self, at_eof: bool) -> Option<NumberedLine> {
         loop {
             let (line, is_complete) = self.split_line(at_eof)?;
+            if line.len() >= HUGE_VALUE_BYTES_MIN {
+                // The buffer shares its allocation with the line, and would keep it alive.
+                self.buffer = BytesMut::from(&self.buffer[..]);
+            }
+
             let was_skipping = std::mem::replace(&mut self.is_skipping_long_line, !is_complete);
             if was_skipping {
                 continue;

@@ -48,7 +48,13 @@ pub(in crate::http) struct BodyBudget {
 #[derive(Debug, Default)]
 pub(in crate::http) struct BufferedBody {
     pub(in crate::http) bytes: Bytes,
-    memory_shares: Vec<Share>,
+    memory: BodyMemory,
+}
+
+/// The memory that one body has reserved as it grew. It is released on drop.
+#[derive(Debug, Default)]
+pub(in crate::http) struct BodyMemory {
+    shares: Vec<Share>,
     over_limit_guard: Option<OwnedMutexGuard<()>>,
 }
 
@@ -206,7 +212,7 @@ impl BodyBudget {
                 let started_at = Instant::now();
                 let is_bulk = self.memory_limit.is_bulk(length + body.size_hint().lower() as usize);
                 let client = if is_bulk { &client.as_bulk() } else { client };
-                Box::pin(self.grow_reservation(&mut buffered, client, extra_bytes)).await?;
+                Box::pin(self.grow_reservation(&mut buffered.memory, client, extra_bytes)).await?;
                 allowed_bytes += extra_bytes;
                 deadline += started_at.elapsed();
             }
@@ -229,25 +235,28 @@ impl BodyBudget {
 
     /// Reserves more memory for a body. Waits until the memory is available or this body acquires
     /// `over_limit_lock`, which allows one body at a time to exceed the limit.
-    async fn grow_reservation(
+    ///
+    /// # Errors
+    /// Fails with `overloaded` if other requests keep the memory for longer than the body timeout.
+    pub(in crate::http) async fn grow_reservation(
         &self,
-        body: &mut BufferedBody,
+        memory: &mut BodyMemory,
         client: &Requester,
         bytes: usize,
     ) -> Result<(), Problem> {
-        if body.over_limit_guard.is_none() {
+        if memory.over_limit_guard.is_none() {
             let overdraft = Arc::clone(&self.over_limit_lock).lock_owned();
             tokio::select! {
                 biased;
                 share = self.memory_limit.reserve(client, bytes, Instant::now() + self.timeout) => {
-                    body.memory_shares.push(share.ok_or_else(no_memory_problem)?);
+                    memory.shares.push(share.ok_or_else(no_memory_problem)?);
                     return Ok(());
                 }
-                overdraft = overdraft => body.over_limit_guard = Some(overdraft),
+                overdraft = overdraft => memory.over_limit_guard = Some(overdraft),
             }
         }
 
-        body.memory_shares.push(self.memory_limit.force_take(&client.as_bulk(), bytes));
+        memory.shares.push(self.memory_limit.force_take(&client.as_bulk(), bytes));
         Ok(())
     }
 

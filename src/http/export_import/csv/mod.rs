@@ -16,6 +16,7 @@ mod width;
 #[cfg(test)]
 mod tests;
 
+use a3_types::limits::HUGE_VALUE_BYTES_MIN;
 use bytes::{Buf, Bytes};
 use csv_core::{ReadRecordResult, Reader, ReaderBuilder};
 use serde_json::json;
@@ -113,7 +114,7 @@ impl CsvRowReader {
     }
 
     pub(super) fn buffered_bytes(&self) -> usize {
-        self.cell_bytes.len()
+        self.current_row.bytes
     }
 
     /// Returns the next nonblank row. At the end of the body, any leftover input counts as a row.
@@ -156,6 +157,11 @@ impl CsvRowReader {
     /// Reads the next row into `cell_bytes` and `cell_ends`, and returns the line on which it
     /// starts.
     fn read_row(&mut self, at_eof: bool) -> Option<(u64, CsvRow)> {
+        // No memory is reserved for a huge row once it has been parsed.
+        if self.current_row.bytes == 0 && self.cell_bytes.len() > HUGE_VALUE_BYTES_MIN {
+            self.cell_bytes = vec![0; HUGE_VALUE_BYTES_MIN];
+        }
+
         while !self.is_finished && (at_eof || !self.input.is_empty()) {
             // `csv_core` interprets empty input as the end of the file.
             let is_final_read = self.input.is_empty();
