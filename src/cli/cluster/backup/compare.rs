@@ -1,14 +1,21 @@
-//! Compares a backup with a listing of the cluster. Both are sorted by key, so only one part of the
-//! backup and one page of the listing need to be in memory at a time.
+//! Compares a backup with a listing of the cluster. Both are sorted by key, so only one line of the
+//! backup and one page of the listing need to be in memory at a time. Of each value, only a hash is
+//! kept.
 
+use std::borrow::Cow;
 use std::collections::VecDeque;
+use std::ops::Range;
 
 use a3_types::limits::LISTING_ITEMS_MAX;
 use a3_types::text::pluralize;
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
+use ring::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
 
 use super::directory::ClusterBackup;
+use super::files::VerifiedFile;
 use super::with_retries;
 use crate::cli::CliError;
 use crate::cli::arguments::{KeyArg, display_key};
@@ -19,42 +26,60 @@ use crate::rest::problem::SomeKeys;
 /// Two expiry times count as equal if they differ by at most this much. A restored value is written
 /// with its remaining TTL, so its expiry time shifts slightly.
 const EXPIRY_TOLERANCE_MS: u64 = 15_000;
+/// Base64 is decoded in pieces of this length, which is a multiple of its four-character groups.
+const BASE64_PIECE_BYTES: usize = 64 * 1024;
 
 /// The JSON fields that a backup line and a listing item have in common.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct RecordFields {
+struct RecordFields<'a> {
     key: String,
     key_base64: Option<String>,
-    value: String,
-    value_base64: Option<String>,
+    #[serde(borrow)]
+    value: Cow<'a, str>,
+    #[serde(borrow)]
+    value_base64: Cow<'a, str>,
     content_type: Option<String>,
     expires_at_ms: Option<u64>,
     damaged: bool,
 }
 
+impl RecordFields<'_> {
+    /// Returns the SHA-256 of the value's bytes, whichever field holds them.
+    fn value_hash(&self) -> Result<Vec<u8>, base64::DecodeError> {
+        let mut hash = Context::new(&SHA256);
+        hash.update(self.value.as_bytes());
+        for piece in self.value_base64.as_bytes().chunks(BASE64_PIECE_BYTES) {
+            hash.update(&BASE64_STANDARD.decode(piece)?);
+        }
+        Ok(hash.finish().as_ref().to_vec())
+    }
+}
+
 #[derive(Clone, Deserialize)]
-#[serde(from = "RecordFields")]
+#[serde(try_from = "RecordFields")]
 pub(super) struct ComparedRecord {
     /// The key, which is empty if this is the summary line that ends a backup part.
     pub(super) key: Vec<u8>,
-    /// The value and its content type, or `None` if the value is damaged.
+    /// The value's hash and its content type, or `None` if the value is damaged.
     content: Option<(Vec<u8>, Option<String>)>,
     expires_at_ms: Option<u64>,
 }
 
-impl From<RecordFields> for ComparedRecord {
-    fn from(fields: RecordFields) -> Self {
-        let value = key_bytes(&fields.value, fields.value_base64.as_deref());
+impl TryFrom<RecordFields<'_>> for ComparedRecord {
+    type Error = base64::DecodeError;
+
+    fn try_from(fields: RecordFields<'_>) -> Result<Self, Self::Error> {
+        let value_hash = fields.value_hash()?;
         // Exports omit the default content type, whereas listings include it.
         let content_type =
             fields.content_type.filter(|content_type| content_type != "application/octet-stream");
 
-        Self {
+        Ok(Self {
             key: key_bytes(&fields.key, fields.key_base64.as_deref()),
-            content: (!fields.damaged).then_some((value, content_type)),
+            content: (!fields.damaged).then_some((value_hash, content_type)),
             expires_at_ms: fields.expires_at_ms,
-        }
+        })
     }
 }
 
@@ -99,22 +124,24 @@ impl Prefixes {
         Ok(Self(prefixes))
     }
 
-    /// Returns the records in `part` that match one of the prefixes, each with its raw line.
-    pub(super) fn matching_records<'a>(
+    /// Returns the records in `part` that match one of the prefixes, each with the position of its
+    /// line.
+    pub(super) fn matching_records(
         &self,
-        part: &'a [u8],
-    ) -> impl Iterator<Item = Result<(ComparedRecord, &'a [u8]), CliError>> {
+        part: &VerifiedFile,
+    ) -> Result<impl Iterator<Item = Result<(ComparedRecord, Range<u64>), CliError>>, CliError>
+    {
         let is_wanted =
             |key: &[u8]| !key.is_empty() && self.0.iter().any(|prefix| key.starts_with(prefix));
+        let invalid_record =
+            |error| CliError::Failed(format!("the backup contains an invalid record: {error}"));
 
-        part.split_inclusive(|byte| *byte == b'\n').filter_map(move |line| {
-            match serde_json::from_slice::<ComparedRecord>(line) {
-                Ok(record) => is_wanted(&record.key).then_some(Ok((record, line))),
-                Err(e) => Some(Err(CliError::Failed(format!(
-                    "the backup contains an invalid record: {e}"
-                )))),
-            }
-        })
+        let records = part.lines()?.map(move |line| {
+            let (text, position) = line?;
+            let record: ComparedRecord = serde_json::from_slice(&text).map_err(invalid_record)?;
+            Ok(is_wanted(&record.key).then_some((record, position)))
+        });
+        Ok(records.filter_map(Result::transpose))
     }
 
     /// Checks that every prefix matches at least one key in the backup. Without this check,
@@ -134,7 +161,7 @@ impl Prefixes {
                 return Err(CliError::for_path(&backup.path, reason));
             };
 
-            for line in self.matching_records(&backup.read(part)?) {
+            for line in self.matching_records(&backup.open_file(part)?)? {
                 let (record, _) = line?;
                 unmatched.retain(|prefix| !record.key.starts_with(prefix));
             }

@@ -16,6 +16,7 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use super::directory::{ClusterBackup, Manifest, TOKENS_FILE, backups_to_prune, part_name};
+use super::files::NewFile;
 use super::verify::DamagedFiles;
 use super::{
     FRAME_TIMEOUT, MISSING_SLOTS_TIMEOUT, RETRY_INTERVAL, identify_cluster, start_members_advice,
@@ -33,6 +34,8 @@ use crate::system::SystemClock;
 /// How long after an interruption a backup may still be resumed, in milliseconds. If it resumed any
 /// later, it would mix data from very different times.
 const RESUME_WINDOW_MS: u64 = 3_600_000;
+/// The last line of a part is shorter than this, whether it is a summary or an error.
+const LAST_LINE_BYTES_MAX: usize = 64 * 1024;
 
 pub(super) async fn run(
     dir: &Path,
@@ -51,8 +54,8 @@ pub(super) async fn run(
 
     let mut backup = resume_or_begin(dir, &cluster_id)?;
     while backup.manifest.parts.is_empty() || backup.manifest.next.is_some() {
-        let (lines, end) = next_part(&backup.manifest, host).await?;
-        add_part(&mut backup, &lines, end)?;
+        let (part, end) = next_part(&backup, host).await?;
+        add_part(&mut backup, part, end)?;
         if !output.is_json() {
             output::print_note(&format!("saved {}", format_size(&backup.manifest)));
         }
@@ -132,12 +135,9 @@ fn resume_or_begin(dir: &Path, cluster_id: &str) -> Result<ClusterBackup, CliErr
     ClusterBackup::create(dir, cluster_id.to_owned(), now_ms)
 }
 
-fn add_part(backup: &mut ClusterBackup, lines: &[u8], end: ExportEndBody) -> Result<(), CliError> {
-    let name = part_name(backup.manifest.parts.len() + 1);
-    let stored = backup.write(name, lines)?;
-
+fn add_part(backup: &mut ClusterBackup, part: NewFile, end: ExportEndBody) -> Result<(), CliError> {
     let manifest = &mut backup.manifest;
-    manifest.parts.push(stored);
+    manifest.parts.push(part.finish()?);
     manifest.keys += end.keys;
     manifest.damaged += end.damaged;
 
@@ -155,7 +155,11 @@ fn add_part(backup: &mut ClusterBackup, lines: &[u8], end: ExportEndBody) -> Res
 
 /// Downloads the next part of the export, and returns it with its parsed summary line. If slots are
 /// missing from it, retries for up to [`MISSING_SLOTS_TIMEOUT`] before accepting the gaps.
-async fn next_part(manifest: &Manifest, host: &Host) -> Result<(Vec<u8>, ExportEndBody), CliError> {
+async fn next_part(
+    backup: &ClusterBackup,
+    host: &Host,
+) -> Result<(NewFile, ExportEndBody), CliError> {
+    let manifest = &backup.manifest;
     let cursor = manifest.next.as_deref().map(|next| utf8_percent_encode(next, NON_ALPHANUMERIC));
     let cursor = cursor.map(|cursor| format!("&cursor={cursor}")).unwrap_or_default();
     let path = format!("/export?part=true&partial=true{cursor}");
@@ -164,30 +168,45 @@ async fn next_part(manifest: &Manifest, host: &Host) -> Result<(Vec<u8>, ExportE
     let has_gaps = !manifest.covers_acknowledged_writes() || !manifest.missing_slots.is_empty();
     let deadline = Instant::now() + if has_gaps { Duration::ZERO } else { MISSING_SLOTS_TIMEOUT };
 
+    let attempt = async || {
+        let mut part = NewFile::create(&backup.path, part_name(manifest.parts.len() + 1))?;
+        let end = download_part(host, &path, &mut part).await?;
+        Ok((part, end))
+    };
+
     loop {
-        let (lines, end) = with_retries(host, async || download_part(host, &path).await).await?;
+        let (part, end) = with_retries(host, attempt).await?;
         let is_complete = end.is_covered() && end.unreachable_slots.is_empty();
         if is_complete || Instant::now() >= deadline {
-            return Ok((lines, end));
+            return Ok((part, end));
         }
         sleep(RETRY_INTERVAL).await;
     }
 }
 
-async fn download_part(host: &Host, path: &str) -> Result<(Vec<u8>, ExportEndBody), CliError> {
+/// Writes one part of the export to `part`, and returns its summary line.
+async fn download_part(
+    host: &Host,
+    path: &str,
+    part: &mut NewFile,
+) -> Result<ExportEndBody, CliError> {
     let export_error =
         |reason: &str| CliError::Unavailable(format!("{host}: the export stopped: {reason}"));
 
     let mut body = download(host, path, HeaderMap::new()).await?;
-    let mut lines = Vec::new();
+    let mut tail = Vec::new();
     while let Some(frame) = next_frame_with_timeout(FRAME_TIMEOUT, host, body.frame()).await? {
         let frame = frame.map_err(|e| export_error(&root_cause(&e)))?;
-        lines.extend_from_slice(&frame.into_data().unwrap_or_default());
+        let chunk = frame.into_data().unwrap_or_default();
+        part.write(&chunk)?;
+
+        tail.extend_from_slice(&chunk);
+        tail.drain(..tail.len().saturating_sub(LAST_LINE_BYTES_MAX));
     }
 
-    let last_line = lines.trim_ascii_end().rsplit(|byte| *byte == b'\n').next().unwrap_or_default();
+    let last_line = tail.trim_ascii_end().rsplit(|byte| *byte == b'\n').next().unwrap_or_default();
     if let Ok(ExportEndLine { end }) = serde_json::from_slice(last_line) {
-        return Ok((lines, end));
+        return Ok(end);
     }
     match serde_json::from_slice(last_line) {
         Ok(ErrorLine { error }) => Err(export_error(&error.detail)),

@@ -17,13 +17,12 @@ use std::path::{Path, PathBuf};
 use a3_storage::sync_directory;
 use a3_types::Slot;
 use a3_types::text::pluralize;
-use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 use time::UtcDateTime;
 
-use super::{safe_file_name, to_hex};
+use super::files::{NewFile, StoredFile, VerifiedFile};
 use crate::cli::CliError;
-use crate::cli::output::part_file::{PartFile, write_error};
+use crate::cli::output::part_file::write_error;
 
 const MANIFEST_FILE: &str = "manifest.json";
 pub(super) const TOKENS_FILE: &str = "tokens.json";
@@ -56,13 +55,6 @@ pub(super) struct Manifest {
     pub(super) tokens: Option<StoredFile>,
     /// The ID of the CA that signed the tokens, if the CLI had access to the CA file.
     pub(super) ca: Option<String>,
-}
-
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct StoredFile {
-    pub(super) file: String,
-    pub(super) bytes: u64,
-    sha256: String,
 }
 
 impl Manifest {
@@ -220,38 +212,14 @@ impl ClusterBackup {
     }
 
     pub(super) fn write(&self, file: String, bytes: &[u8]) -> Result<StoredFile, CliError> {
-        let mut part = PartFile::create(&self.path.join(&file))?;
-        part.write(bytes)?;
-        part.finish()?;
-
-        let sha256 = to_hex(digest(&SHA256, bytes).as_ref());
-        Ok(StoredFile { file, bytes: bytes.len() as u64, sha256 })
+        let mut new_file = NewFile::create(&self.path, file)?;
+        new_file.write(bytes)?;
+        new_file.finish()
     }
 
-    /// Returns the path of a file after checking that it exists and has the expected size.
-    fn checked_path(&self, stored: &StoredFile) -> Result<PathBuf, CliError> {
-        let name = safe_file_name(&stored.file)
-            .ok_or_else(|| CliError::for_path(&self.path, "the manifest is damaged"))?;
-        let path = self.path.join(name);
-
-        let metadata = fs::metadata(&path).map_err(|e| CliError::for_path(&path, e))?;
-        if metadata.len() != stored.bytes {
-            let reason = "the file is corrupt: its size does not match the manifest";
-            return Err(CliError::for_path(&path, reason));
-        }
-        Ok(path)
-    }
-
-    /// Reads a file and verifies it against the manifest.
-    pub(super) fn read(&self, stored: &StoredFile) -> Result<Vec<u8>, CliError> {
-        let path = self.checked_path(stored)?;
-        let bytes = fs::read(&path).map_err(|e| CliError::for_path(&path, e))?;
-
-        if to_hex(digest(&SHA256, &bytes).as_ref()) != stored.sha256 {
-            let reason = "the file is corrupt: its SHA-256 does not match the manifest";
-            return Err(CliError::for_path(&path, reason));
-        }
-        Ok(bytes)
+    /// Opens a file and verifies it against the manifest.
+    pub(super) fn open_file(&self, stored: &StoredFile) -> Result<VerifiedFile, CliError> {
+        VerifiedFile::open(&self.path, stored)
     }
 }
 
@@ -367,21 +335,10 @@ mod tests {
     }
 
     #[test]
-    fn changed_files_and_names_outside_the_backup_are_refused() {
+    fn new_backup_is_named_after_its_start_and_is_incomplete() {
         let dir = tempfile::tempdir().unwrap();
         let backup = ClusterBackup::create(dir.path(), "a".into(), 1_700_000_000_123).unwrap();
         assert!(backup.path.ends_with("20231114T221320123Z"));
         assert!(!backup.manifest.complete);
-
-        let stored = backup.write("keys".into(), b"one").unwrap();
-        assert_eq!(backup.read(&stored).unwrap(), b"one");
-
-        for (content, reason) in [("two", "SHA-256"), ("four", "size")] {
-            fs::write(backup.path.join("keys"), content).unwrap();
-            assert!(backup.read(&stored).unwrap_err().to_string().contains(reason));
-        }
-
-        let outside = StoredFile { file: "../keys".into(), ..stored };
-        assert!(backup.read(&outside).unwrap_err().to_string().contains("manifest is damaged"));
     }
 }

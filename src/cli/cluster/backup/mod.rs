@@ -8,6 +8,7 @@
 mod compare;
 mod create;
 mod directory;
+mod files;
 pub(in crate::cli) mod restore;
 mod restore_report;
 mod verify;

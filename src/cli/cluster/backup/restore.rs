@@ -6,14 +6,14 @@
 //!   have been restored, but only to save time after an interruption.
 
 use std::fs;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use a3_ports::Clock as _;
 use a3_types::text::pluralize;
-use bytes::Bytes;
 use clap::Args;
-use http_body_util::{BodyExt as _, Full};
+use http_body_util::BodyExt as _;
 use hyper::Method;
 use hyper::header::HeaderMap;
 use serde_json::json;
@@ -21,6 +21,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::compare::{Comparison, Difference, Differences, Prefixes};
 use super::directory::{ClusterBackup, latest_complete, timestamped_dir_name};
+use super::files::VerifiedFile;
 use super::restore_report::RestoreReport;
 use super::verify::DamagedFiles;
 use super::{
@@ -28,7 +29,9 @@ use super::{
 };
 use crate::cli::CliError;
 use crate::cli::arguments::{KeyArg, display_key, key_parser};
-use crate::cli::client::{Client, Host, credentials, fetch, root_cause, send_streaming};
+use crate::cli::client::{
+    Client, Host, RequestBody, credentials, fetch, root_cause, send_streaming,
+};
 use crate::cli::output::transfer::TransferProgressLine;
 use crate::cli::output::{self, Output, ask_yes_no};
 use crate::rest::cluster::HealthBody;
@@ -275,7 +278,7 @@ impl Restore<'_> {
 
         for part in &self.backup.manifest.parts {
             let mut listing = String::new();
-            for line in self.prefixes.matching_records(&self.backup.read(part)?) {
+            for line in self.prefixes.matching_records(&self.backup.open_file(part)?)? {
                 let (record, _) = line?;
                 let label = match comparison.compare(&record, SystemClock.wall_ms()).await? {
                     Difference::Missing => "missing",
@@ -313,8 +316,8 @@ impl Restore<'_> {
 
         let mut comparison = Comparison::new(&self.client, self.host, &self.prefixes);
         for (part, number) in parts.iter().zip(1..).skip(report.parts_skipped) {
-            let lines = self.backup.read(part)?;
-            report.add(part, self.import_part(&lines, &mut comparison).await?);
+            let file = self.backup.open_file(part)?;
+            report.add(part, self.import_part(&file, &mut comparison).await?);
 
             // Stop saving progress once a key has been skipped. If the restore is interrupted, the
             // next run will then import the affected part again and report the skipped key.
@@ -334,7 +337,7 @@ impl Restore<'_> {
     /// only if the import succeeds.
     async fn import_part(
         &self,
-        part: &[u8],
+        part: &VerifiedFile,
         comparison: &mut Comparison<'_>,
     ) -> Result<ImportBody, CliError> {
         // Each attempt compares the part with the cluster again, so that a retry skips the keys
@@ -345,7 +348,7 @@ impl Restore<'_> {
             let result = if lines.is_empty() {
                 ImportBody::default()
             } else {
-                import(self.host, self.import_path(), lines).await?
+                import(self.host, self.import_path(), part.stream(lines)).await?
             };
             Ok((result, advanced))
         };
@@ -355,15 +358,15 @@ impl Restore<'_> {
         Ok(result)
     }
 
-    /// Selects the lines in `part` that need to be sent to the cluster.
+    /// Returns the ranges of `part` whose lines need to be sent to the cluster.
     async fn lines_to_import(
         &self,
-        part: &[u8],
+        part: &VerifiedFile,
         comparison: &mut Comparison<'_>,
-    ) -> Result<Bytes, CliError> {
-        let mut lines = Vec::new();
-        for line in self.prefixes.matching_records(part) {
-            let (record, text) = line?;
+    ) -> Result<Vec<Range<u64>>, CliError> {
+        let mut ranges: Vec<Range<u64>> = Vec::new();
+        for line in self.prefixes.matching_records(part)? {
+            let (record, position) = line?;
 
             // Pass 0 as the current time, so that no record counts as expired here. Expiry should
             // be judged by the nodes' clocks, not by this machine's clock.
@@ -373,12 +376,17 @@ impl Restore<'_> {
                     Difference::Different => self.args.overwrite,
                     Difference::Same | Difference::Expired => false,
                 };
-            if is_needed {
-                lines.extend_from_slice(text);
+            if !is_needed {
+                continue;
+            }
+
+            match ranges.last_mut() {
+                Some(previous) if previous.end == position.start => previous.end = position.end,
+                _ => ranges.push(position),
             }
         }
 
-        Ok(lines.into())
+        Ok(ranges)
     }
 
     fn import_path(&self) -> &'static str {
@@ -401,7 +409,7 @@ impl Restore<'_> {
             return Ok(());
         }
 
-        let tokens = serde_json::from_slice(&self.backup.read(file)?)
+        let tokens = serde_json::from_reader(self.backup.open_file(file)?.reader()?)
             .map_err(|e| CliError::for_path(&path.join(&file.file), e))?;
         (report.tokens, report.revocations) =
             upload_tokens(&self.client, self.host, tokens).await?;
@@ -482,9 +490,8 @@ fn choose_backup(
     Ok((chosen.clone(), warning))
 }
 
-async fn import(host: &Host, path: &str, lines: Bytes) -> Result<ImportBody, CliError> {
+async fn import(host: &Host, path: &str, body: RequestBody) -> Result<ImportBody, CliError> {
     let unanswered = |reason: String| CliError::Unanswered(format!("{host}: {reason}"));
-    let body = Full::new(lines).map_err(|never| match never {}).boxed_unsync();
 
     let exchange = async {
         let (head, body) =

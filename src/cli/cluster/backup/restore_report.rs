@@ -4,7 +4,8 @@ use a3_types::text::pluralize;
 use serde::Serialize;
 
 use super::compare::Differences;
-use super::directory::{ClusterBackup, StoredFile};
+use super::directory::ClusterBackup;
+use super::files::StoredFile;
 use crate::cli::CliError;
 use crate::cli::output;
 use crate::rest::problem::{ImportBody, LeftOutKeys};

@@ -25,12 +25,10 @@ impl DamagedFiles {
         let mut bytes = 0_u64;
         let mut keys = 0;
         for stored in manifest.parts.iter().chain(&manifest.tokens) {
-            match backup.read(stored) {
+            match backup.open_file(stored) {
                 Ok(_) if stored.file == TOKENS_FILE => {}
                 // Every line is a key, except for one summary line per part.
-                Ok(lines) => {
-                    keys += lines.split_inclusive(|byte| *byte == b'\n').skip(1).count() as u64
-                }
+                Ok(part) => keys += part.line_count.saturating_sub(1),
                 Err(error) => damaged.push((stored.file.clone(), error)),
             }
             bytes = bytes.saturating_add(stored.bytes);
