@@ -15,7 +15,11 @@ const LENGTH_MAX = 2 * 2 ** 20;
 const PAGE_SHRINK_FACTOR = 128;
 
 /** @param {any} result */
-const isDone = (result) => !result.problem || result.problem.code === "no-such-key";
+const didNotFit = (result) => result.problem?.code === "batch-answer-full";
+
+/** @param {any} result */
+const isDone = (result) =>
+  !result.problem || result.problem.code === "no-such-key" || didNotFit(result);
 
 /**
  * Returns each operation's result. Failed operations are retried, and the timeout restarts whenever
@@ -97,23 +101,43 @@ async function batch(transport, operations, sendOptions) {
 }
 
 /**
+ * Yields the state of each key. Values that do not fit into the batch's response are read one at a
+ * time, when the caller is ready for them.
  * @param {Transport} transport
  * @param {string[]} keys
  * @param {Consistency | undefined} consistency
  * @param {SendOptions} [sendOptions]
- * @returns {Promise<rest.ReadResult[]>}
+ * @returns {AsyncGenerator<rest.ReadResult>}
  */
-async function readMany(transport, keys, consistency, sendOptions) {
-  const results = await batch(
-    transport,
-    keys.map((key) => ({ op: "get", key, consistency })),
-    sendOptions,
-  );
-  return results.map(({ record, version }, index) => ({
-    key: keys[index],
-    version: record?.version ?? version ?? "",
-    entry: record && rest.entryOfItem(record),
-  }));
+async function* readMany(transport, keys, consistency, sendOptions) {
+  const operations = keys.map((key) => ({ op: "get", key, consistency }));
+  const results = await batch(transport, operations, sendOptions);
+
+  for (const [index, key] of keys.entries()) {
+    const result = results[index];
+    results[index] = undefined; // Do not keep a value that the caller has finished with.
+
+    if (didNotFit(result)) {
+      yield await readOne(transport, key, consistency, sendOptions);
+    } else {
+      const { record, version } = result;
+      const entry = record && rest.entryOfItem(record);
+      yield { key, version: record?.version ?? version ?? "", entry };
+    }
+  }
+}
+
+/**
+ * @param {Transport} transport
+ * @param {string} key
+ * @param {Consistency | undefined} consistency
+ * @param {SendOptions} [sendOptions]
+ * @returns {Promise<rest.ReadResult>}
+ */
+async function readOne(transport, key, consistency, sendOptions) {
+  const response = await transport.request(rest.read(key, {}, consistency), sendOptions);
+  const version = response.headers["a3-version"] ?? "";
+  return { key, version, entry: rest.entryOfResponse(key, response) };
 }
 
 /**
@@ -170,7 +194,7 @@ async function* entries(transport, prefix, { after, limit }, sendOptions) {
     for (const item of items) {
       const entry =
         rest.entryOfItem(item) ??
-        (await readMany(transport, [item.key], "quorum", sendOptions))[0].entry;
+        (await readOne(transport, item.key, "quorum", sendOptions)).entry;
       if (entry) yield entry;
     }
   }

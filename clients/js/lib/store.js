@@ -298,7 +298,7 @@ class Store {
     const validKeys = check.list("keys", keys).map(check.batchKey);
 
     const map = new Map();
-    for (const { key, entry } of await readMany(this.#transport, validKeys, consistency)) {
+    for await (const { key, entry } of readMany(this.#transport, validKeys, consistency)) {
       if (entry) map.set(key, entry);
     }
     return map;

@@ -12,7 +12,7 @@ const { STREAM_IDLE_TIMEOUT } = require("./transport.js");
 /** @import { Change, Entry, Mirror } from "./shapes.js" */
 /** @import { SendOptions, Transport } from "./transport.js" */
 
-// Limits how many values are held in memory at a time.
+// The keys per batch. Its size in bytes is limited by the node.
 const READS_MAX = 200;
 
 /**
@@ -176,7 +176,7 @@ class Watch {
       yield* this.#report({ key: entry.key, version: entry.version, entry });
     }
 
-    for (const found of await readMany(this.#transport, [...missing], "quorum", this.#sendOptions))
+    for await (const found of readMany(this.#transport, [...missing], "quorum", this.#sendOptions))
       yield* this.#report(found);
   }
 
@@ -195,7 +195,7 @@ class Watch {
       const isLastAttempt = now() >= deadline;
       const keys = [...new Set(pending.map(({ data }) => data.key))];
 
-      for (const found of await readMany(this.#transport, keys, "quorum", this.#sendOptions)) {
+      for await (const found of readMany(this.#transport, keys, "quorum", this.#sendOptions)) {
         const isAhead = (/** @type {typeof events[0]} */ { name, data }) =>
           !isLastAttempt &&
           sortable(data.version) > sortable(found.version) &&

@@ -37,7 +37,7 @@ def beside_cluster(*command: str) -> str:
 def test_calls() -> None:
     """Arguments, errors, conditions, batches, mirrors, elections, `close` and sessions."""
     install(SESSIONS, KEYV)
-    for name in ("calls", "released", "applications", "redirects", "listings", "outcomes", "secured"):
+    for name in ("calls", "released", "applications", "redirects", "listings", "large-values", "outcomes", "secured"):
         beside_cluster("node", "--test-reporter=spec", f"{name}.test.mjs")
 
 
