@@ -3,8 +3,8 @@
 //! Plain writes are ordered by timestamps alone and need no consensus (`quorum`). A conditional
 //! write must know what it replaces, so the replicas have to agree on that. `acceptor` contains the
 //! rules for promising and accepting. `proposer` takes the operations on a key through prepare and
-//! accept to the write that makes them visible. `results` makes retries safe, and `stub` saves a
-//! replica from storing a value twice.
+//! accept to the write that makes them visible, and `forwarding` chooses the node that does so.
+//! `results` makes retries safe, and `stub` saves a replica from storing a value twice.
 //!
 //! Versions connect the two kinds of writes. A conditional write takes *the version that its
 //! condition was evaluated against*, and advances the counter to the next even number. It therefore
@@ -24,6 +24,7 @@
 //! - Every verdict except `Unknown` is definite.
 
 mod acceptor;
+pub mod forwarding;
 mod promised_state;
 mod proposer;
 mod results;

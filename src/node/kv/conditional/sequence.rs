@@ -10,11 +10,12 @@
 use std::sync::Arc;
 
 use a3_ports::{Destination, PeerError, PeerReply, PeerRequest};
+use a3_protocol::register::forwarding::is_stored_for_retries;
 use a3_protocol::topology::ring::Ring;
 use a3_types::{Level, NodeNum, OpId, Proposal, ReplyError, Verdict};
 use tokio::time::Instant;
 
-use super::forward::{is_stored_for_retries, may_retry, proposer_timeout_ms};
+use super::forward::{may_retry, proposer_timeout_ms};
 use super::propose::{quorum_size, unknown_verdict};
 use super::{ConditionalWrites, client_result, without_large_value};
 use crate::kv::request::{ConditionalPut, Failure, Receipt};
