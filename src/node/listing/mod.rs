@@ -248,7 +248,7 @@ impl Lister {
         deadline: Instant,
     ) {
         for ScanToSend { number, to, scan } in to_send {
-            let timeout = self.parts.health.timeout(to).max(TIMEOUT_MIN);
+            let timeout = self.parts.health.timeout_before(to, deadline).max(TIMEOUT_MIN);
             in_flight.timeouts.insert(number, Instant::now() + timeout);
 
             let request = PeerRequest::Scan { epoch, scan };

@@ -7,6 +7,7 @@
 mod distance;
 mod failover;
 mod network;
+mod outages;
 
 use std::fs;
 use std::sync::Arc;

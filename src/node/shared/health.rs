@@ -102,10 +102,16 @@ impl PeerHealthTable {
         }
     }
 
-    /// Returns how long to wait for `node` before also asking a fallback: four times its typical
+    /// Returns how long `node` may take to reply before it counts as hung: four times its typical
     /// p99 latency, clamped to between 50 ms and 1 s.
     pub fn timeout(&self, node: NodeNum) -> Duration {
         self.with_peer(node, PeerHealth::timeout)
+    }
+
+    /// Returns how long a request with this deadline waits for `node` before also asking another.
+    pub fn timeout_before(&self, node: NodeNum, deadline: Instant) -> Duration {
+        let time_left = deadline.saturating_duration_since(Instant::now());
+        self.with_peer(node, |peer| peer.timeout_within(time_left))
     }
 
     /// Returns how long a read waits for `node` before also asking another home replica.

@@ -16,6 +16,8 @@
 //! - The timeout follows the peer's p99 latency. Each slower reply raises the estimate by 1/16, and
 //!   each faster one lowers it by 1/1600, so it converges where about 1% of replies are slower. A
 //!   distant peer's timeout is never less than twice its round-trip time.
+//! - A request waits for one peer for at most a third of the time that it has left, so that the
+//!   next node can still answer. One stall can raise a timeout to that of a whole request.
 
 use std::time::Duration;
 
@@ -42,6 +44,8 @@ const TIMEOUT_MIN_US: u64 = 50_000;
 const TIMEOUT_MAX_US: u64 = 1_000_000;
 /// The timeout is this multiple of the peer's p99 latency.
 const TIMEOUT_P99_FACTOR: u64 = 4;
+/// A request spends at most one part in this many of its remaining time on waiting for one peer.
+const WAITS_PER_REQUEST: u32 = 3;
 /// A peer is considered unreachable after this many consecutive hangs.
 const CONSECUTIVE_STALLS_MAX: u32 = 3;
 /// How many consecutive probes a peer must answer to overrule gossip that says it is down.
@@ -187,10 +191,20 @@ impl PeerHealth {
         Duration::from_micros(self.timeout_us())
     }
 
+    /// Like [`Self::timeout`], but leaves the next node time to answer. However little time is
+    /// left, the peer gets as long as it needs when it is healthy. Otherwise, a short deadline
+    /// would send every request to a fallback.
+    pub fn timeout_within(&self, time_left: Duration) -> Duration {
+        let healthy = Duration::from_micros(self.healthy_timeout_us());
+        self.timeout().min(healthy.max(time_left / WAITS_PER_REQUEST))
+    }
+
     fn timeout_us(&self) -> u64 {
-        (self.p99_us * TIMEOUT_P99_FACTOR)
-            .max(self.network_allowance_us() + TIMEOUT_MIN_US)
-            .min(TIMEOUT_MAX_US)
+        (self.p99_us * TIMEOUT_P99_FACTOR).max(self.healthy_timeout_us()).min(TIMEOUT_MAX_US)
+    }
+
+    fn healthy_timeout_us(&self) -> u64 {
+        self.network_allowance_us() + TIMEOUT_MIN_US
     }
 
     /// Returns how long a read waits for the peer before trying another home replica. The wait is
@@ -309,5 +323,17 @@ mod tests {
             peer.on_reply(u64::MAX);
         }
         assert_eq!(peer.timeout(), Duration::from_secs(1));
+    }
+
+    #[test]
+    fn wait_leaves_time_for_the_next_node_but_never_cuts_off_a_healthy_peer() {
+        let mut peer = PeerHealth::default();
+        peer.on_probe(Some(30));
+        for _ in 0..100 {
+            peer.on_reply(400_000);
+        }
+
+        let wait_ms = |left_ms| peer.timeout_within(Duration::from_millis(left_ms)).as_millis();
+        assert_eq!([0, 100, 900, 60_000].map(wait_ms), [110, 110, 300, 1_000]);
     }
 }

@@ -51,7 +51,8 @@ impl Coordinator {
 
         let now = Instant::now();
         for node in to {
-            broadcast.in_flight.on_sent(*node, now, self.parts.health.timeout(*node));
+            let timeout = self.parts.health.timeout_before(*node, deadline);
+            broadcast.in_flight.on_sent(*node, now, timeout);
             let tag = RequestTag::Query { from: *node }.pack();
             let reply_to = broadcast.inbox.reply_to_request(tag, *node, request);
             self.send(kind, *node, epoch, deadline, request.clone(), reply_to);

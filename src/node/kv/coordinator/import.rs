@@ -413,7 +413,8 @@ impl Coordinator {
             if let RequestTag::Hint { .. } = tag {
                 self.metrics.fallback_requests.increment(1);
             }
-            in_flight.on_sent(to, now, self.parts.health.timeout(to) + transfer_allowance);
+            let timeout = self.parts.health.timeout_before(to, deadline);
+            in_flight.on_sent(to, now, timeout + transfer_allowance);
             self.send(CallKind::Client, to, epoch, deadline, request, inbox.reply_to(tag.pack()));
         }
     }

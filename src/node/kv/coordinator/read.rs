@@ -189,11 +189,10 @@ impl Coordinator {
                 self.metrics.fallback_requests.increment(1);
             }
 
-            let timeout = if read.machine.has_spare_replica() {
-                self.parts.health.hedged_read_timeout(to)
-            } else {
-                self.parts.health.timeout(to)
-            };
+            let mut timeout = self.parts.health.timeout_before(to, read.deadline);
+            if read.machine.has_spare_replica() {
+                timeout = timeout.min(self.parts.health.hedged_read_timeout(to));
+            }
             in_flight.on_sent(to, now, timeout);
 
             let request = ReplicaRequest::Read { key: read.key.clone(), part, hints };

@@ -303,7 +303,8 @@ impl Coordinator {
                     (to, Some(target))
                 }
             };
-            in_flight.on_sent(to, now, self.parts.health.timeout(to) + transfer_allowance);
+            let timeout = self.parts.health.timeout_before(to, write.deadline);
+            in_flight.on_sent(to, now, timeout + transfer_allowance);
             debug_log::request_sent(to, target, &write.key, write.machine.version());
             write.send(&*self.parts.peers, outgoing, Some(write.deadline));
         }
