@@ -17,7 +17,7 @@ from typing import Any
 
 import pytest
 from apps.remote import Project
-from cluster import Cluster, Node, aim, check, debian, program, run, wait_until
+from cluster import Answer, Cluster, Node, aim, check, debian, program, run, wait_until
 from release import Release
 from sites import SITES, Sites
 
@@ -29,6 +29,10 @@ INCREMENTS_PER_CLIENT = 4
 KEYS_PER_WRITER = 6
 # The layout of `benches/run failover`.
 UNEVEN_ROUND_TRIPS_MS = (80, 150, 230)
+STALL_SECONDS = 0.4
+STALLED_WRITES = 120
+WRITES_PER_OUTAGE = 80
+WRITES_PER_SECOND = 20
 
 pytestmark = [pytest.mark.parametrize("rf", [2, 3]), pytest.mark.default_timeout]
 
@@ -114,9 +118,13 @@ def distant_sites(rf: int, executable: str) -> Iterator[tuple[Sites, Cluster]]:
             yield sites, cluster
 
 
-def key_proposed_by_n3(cluster: Cluster, prefix: str) -> str:
+def key_proposed_by(node: Node, prefix: str) -> str:
     keys = (f"{prefix.replace(' ', '-')}-{number}" for number in range(1000))
-    return next(key for key in keys if cluster.nodes[0].ask("GET", f"/cluster/placement?key={key}").json()["home_replicas"][0] == "n3")
+    return next(key for key in keys if node.ask("GET", f"/cluster/placement?key={key}").json()["home_replicas"][0] == node.name)
+
+
+def key_proposed_by_n3(cluster: Cluster, prefix: str) -> str:
+    return key_proposed_by(cluster.nodes[2], prefix)
 
 
 def check_increments(tools: Tools, sites: Sites, cluster: Cluster, tool: str, client_count: int) -> None:
@@ -335,6 +343,62 @@ def test_failover(tools: Tools, fault: str, rf: int) -> None:
             # The first write includes the start of the client.
             slowest = max(max(writer.durations[1:]) for writer in writers)
             aim(slowest < 2, f"{victim.name} is {fault}: the slowest of {sum(counts.values())} writes takes {slowest:.1f} s")
+
+
+def stall(victim: Node, others: list[Node]) -> None:
+    """Freezes a node briefly while many writes wait for it, which raises the others' timeouts for it."""
+    def put(number: int) -> None:
+        others[number % len(others)].put(f"stall-{number}", b"v", consistency="all", timeout="9s")
+
+    victim.send(signal.SIGSTOP)
+    with ThreadPoolExecutor(STALLED_WRITES) as pool:
+        pool.map(put, range(STALLED_WRITES))
+        time.sleep(STALL_SECONDS)
+        victim.send(signal.SIGCONT)
+
+
+def write_while_cut_off(sites: Sites, cluster: Cluster, victim: Node, counters: list[str]) -> list[Answer]:
+    """Starts each write on schedule, without retries, and cuts the victim off after the first quarter."""
+    survivors = cluster.others(victim)
+
+    def write(number: int) -> Answer:
+        node = survivors[number // 2 % len(survivors)]
+        counter = counters[number // 4 % len(counters)]
+        if cluster.rf == 3 and number % 2:
+            return node.ask("PATCH", f"/kv/{counter}?add=1", headers={"Idempotency-Key": str(uuid.uuid4())})
+        return node.put(f"plain-{number}", b"v")
+
+    with ThreadPoolExecutor(WRITES_PER_OUTAGE) as pool:
+        writes = []
+        for number in range(WRITES_PER_OUTAGE):
+            if number == WRITES_PER_OUTAGE // 4:
+                sites.cut_off(victim.num)
+            writes.append(pool.submit(write, number))
+            time.sleep(1 / WRITES_PER_SECOND)
+
+    sites.reconnect()
+    return [write.result() for write in writes]
+
+
+@pytest.mark.alone
+@pytest.mark.parametrize("round_trip_ms", [0, 30, 55, 100, 300])
+def test_outages(round_trip_ms: int, rf: int) -> None:
+    """After a stall, three outages in a row fail no plain write, and with three copies no increment with an idempotency key."""
+    with Sites([round_trip_ms] * 3) as sites, sites.cluster(rf) as cluster:
+        wait_until_measured(cluster, round_trip_ms)
+
+        for outage, victim in enumerate([cluster.nodes[0], cluster.nodes[1], cluster.nodes[0]]):
+            counters = [key_proposed_by(victim, f"counter {outage} {number}") for number in range(4)]
+            stall(victim, cluster.others(victim))
+
+            answers = write_while_cut_off(sites, cluster, victim, counters)
+
+            failures = [answer for answer in answers if not answer.ok]
+            check(not failures, f"{victim.name} is cut off: {len(failures)} of {len(answers)} writes fail {failures[:1] or ''}")
+            cluster.settle()
+            if rf == 3:
+                total = sum(victim.get(counter, consistency="linearizable").json() for counter in counters)
+                check(total == WRITES_PER_OUTAGE // 2, f"the counters add up to {total}")
 
 
 @pytest.mark.parametrize("release", ["0.7.0", "0.8.0"], indirect=True)
