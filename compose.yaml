@@ -6,7 +6,8 @@
 # All ports are published on loopback only, because the nodes have no CA, so there is no login.
 
 x-node: &node
-  image: a3-store:local
+  # Each node has its own tag, because parallel builds of one tag can fail. The layers are shared.
+  build: .
   restart: unless-stopped
   stop_grace_period: 30s
 
@@ -29,8 +30,7 @@ x-environment: &environment
 services:
   node1:
     <<: *node
-    # Only one service may build the image, because parallel builds of one tag can fail.
-    build: .
+    image: a3-store:local
     environment:
       <<: *environment
       NODE_NUM: "1"
@@ -40,7 +40,7 @@ services:
 
   node2:
     <<: *node
-    pull_policy: never
+    image: a3-store:node2
     environment:
       <<: *environment
       NODE_NUM: "2"
@@ -50,7 +50,7 @@ services:
 
   node3:
     <<: *node
-    pull_policy: never
+    image: a3-store:node3
     environment:
       <<: *environment
       NODE_NUM: "3"
