@@ -13,6 +13,8 @@ const LENGTH_MAX = 2 * 2 ** 20;
 // After a slow attempt, little time is left and TCP starts over on a new connection. So the page
 // size drops sharply, and then doubles with each page, like TCP's own window.
 const PAGE_SHRINK_FACTOR = 128;
+// If fewer values than this fill a batch's response, they are too large to gain from batching.
+const VALUES_PER_BATCH_MIN = 32;
 
 /** @param {any} result */
 const didNotFit = (result) => result.problem?.code === "batch-answer-full";
@@ -101,8 +103,8 @@ async function batch(transport, operations, sendOptions) {
 }
 
 /**
- * Yields the state of each key. Values that do not fit into the batch's response are read one at a
- * time, when the caller is ready for them.
+ * Yields the state of each key, in order. Values that do not fit into the first response are read
+ * when the caller is ready for them.
  * @param {Transport} transport
  * @param {string[]} keys
  * @param {Consistency | undefined} consistency
@@ -110,22 +112,46 @@ async function batch(transport, operations, sendOptions) {
  * @returns {AsyncGenerator<rest.ReadResult>}
  */
 async function* readMany(transport, keys, consistency, sendOptions) {
-  const operations = keys.map((key) => ({ op: "get", key, consistency }));
-  const results = await batch(transport, operations, sendOptions);
+  /** The results that have not been yielded yet, by index. @type {Map<number, any>} */
+  const results = new Map();
+  let batchSize = Infinity;
+
+  /** @param {number} start */
+  async function readBatchFrom(start) {
+    const indexes = [];
+    for (let index = start; index < keys.length && indexes.length < batchSize; index++) {
+      if (!results.has(index)) indexes.push(index);
+    }
+
+    const operations = indexes.map((index) => ({ op: "get", key: keys[index], consistency }));
+    const replies = await batch(transport, operations, sendOptions);
+    for (const [position, reply] of replies.entries()) {
+      if (!didNotFit(reply)) results.set(indexes[position], reply);
+    }
+
+    // The replicas send even the values that do not fit, so ask for no more than fitted.
+    if (replies.some(didNotFit)) batchSize = replies.filter((reply) => reply.record).length;
+  }
 
   for (const [index, key] of keys.entries()) {
-    const result = results[index];
-    results[index] = undefined; // Do not keep a value that the caller has finished with.
+    if (!results.has(index) && batchSize >= VALUES_PER_BATCH_MIN) await readBatchFrom(index);
 
-    if (didNotFit(result)) {
-      yield await readOne(transport, key, consistency, sendOptions);
-    } else {
-      const { record, version } = result;
-      const entry = record && rest.entryOfItem(record);
-      yield { key, version: record?.version ?? version ?? "", entry };
-    }
+    const result = results.get(index);
+    results.delete(index);
+    yield result ? stateOf(key, result) : await readOne(transport, key, consistency, sendOptions);
   }
 }
+
+/**
+ * @param {string} key
+ * @param {any} result The result of a batch's read.
+ * @returns {rest.ReadResult}
+ */
+const stateOf = (key, { record, version }) => ({
+  key,
+  version: record?.version ?? version ?? "",
+  entry: record && rest.entryOfItem(record),
+});
 
 /**
  * @param {Transport} transport
@@ -135,6 +161,14 @@ async function* readMany(transport, keys, consistency, sendOptions) {
  * @returns {Promise<rest.ReadResult>}
  */
 async function readOne(transport, key, consistency, sendOptions) {
+  // `fetch` would remove these two keys from a URL.
+  if (key === "." || key === "..") {
+    const operations = [{ op: "get", key, consistency }];
+    const [result] = await batch(transport, operations, sendOptions);
+    if (didNotFit(result)) throw rest.errorOfProblem(result.status, result.problem);
+    return stateOf(key, result);
+  }
+
   const response = await transport.request(rest.read(key, {}, consistency), sendOptions);
   const version = response.headers["a3-version"] ?? "";
   return { key, version, entry: rest.entryOfResponse(key, response) };

@@ -42,16 +42,25 @@ async function fakeNode(t, fitting) {
   return { store, seen };
 }
 
-for (const fitting of [0, 16, KEYS.length]) {
+for (const [fitting, batches, reads] of [[0, 1, 300], [16, 1, 284], [100, 3, 0], [300, 1, 0]]) {
   test(`getMany reads each value once if a batch has room for ${fitting}`, async (t) => {
     const { store, seen } = await fakeNode(t, fitting);
 
     const entries = await store.getMany(KEYS);
 
     assert.deepEqual([...entries.values()].map((entry) => entry.text()), KEYS);
-    assert.deepEqual(seen, { batches: 1, reads: KEYS.length - fitting });
+    assert.deepEqual(seen, { batches, reads });
   });
 }
+
+test("the keys that a URL cannot hold stay in batches", async (t) => {
+  const { store, seen } = await fakeNode(t, 1);
+
+  const entries = await store.getMany(["photo", ".", ".."]);
+
+  assert.deepEqual([...entries.keys()], ["photo", ".", ".."]);
+  assert.deepEqual(seen, { batches: 3, reads: 0 });
+});
 
 test("a watch that has fallen behind reads large values only as they are consumed", async (t) => {
   const { store, seen } = await fakeNode(t, 0);
