@@ -102,8 +102,8 @@ impl PeerHealthTable {
         }
     }
 
-    /// Returns how long `node` may take to reply before it counts as hung: four times its typical
-    /// p99 latency, clamped to between 50 ms and 1 s.
+    /// Returns the longest that any request waits for `node`: four times its typical p99 latency,
+    /// clamped to between 50 ms and 1 s.
     pub fn timeout(&self, node: NodeNum) -> Duration {
         self.with_peer(node, PeerHealth::timeout)
     }

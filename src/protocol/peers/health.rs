@@ -192,18 +192,18 @@ impl PeerHealth {
     }
 
     /// Like [`Self::timeout`], but leaves the next node time to answer. However little time is
-    /// left, the peer gets as long as it needs when it is healthy. Otherwise, a short deadline
-    /// would send every request to a fallback.
+    /// left, the peer gets as long as it usually needs. Otherwise, a short deadline would send
+    /// every request to a fallback.
     pub fn timeout_within(&self, time_left: Duration) -> Duration {
-        let healthy = Duration::from_micros(self.healthy_timeout_us());
-        self.timeout().min(healthy.max(time_left / WAITS_PER_REQUEST))
+        let usual = Duration::from_micros(self.p99_us.max(self.timeout_min_us()));
+        self.timeout().min(usual.max(time_left / WAITS_PER_REQUEST))
     }
 
     fn timeout_us(&self) -> u64 {
-        (self.p99_us * TIMEOUT_P99_FACTOR).max(self.healthy_timeout_us()).min(TIMEOUT_MAX_US)
+        (self.p99_us * TIMEOUT_P99_FACTOR).max(self.timeout_min_us()).min(TIMEOUT_MAX_US)
     }
 
-    fn healthy_timeout_us(&self) -> u64 {
+    fn timeout_min_us(&self) -> u64 {
         self.network_allowance_us() + TIMEOUT_MIN_US
     }
 
@@ -326,14 +326,19 @@ mod tests {
     }
 
     #[test]
-    fn wait_leaves_time_for_the_next_node_but_never_cuts_off_a_healthy_peer() {
+    fn wait_leaves_time_for_the_next_node_but_covers_the_usual_latency() {
+        let waits_ms = |peer: &PeerHealth| {
+            [0, 100, 900, 60_000]
+                .map(|ms| peer.timeout_within(Duration::from_millis(ms)).as_millis())
+        };
+
         let mut peer = PeerHealth::default();
         peer.on_probe(Some(30));
+        assert_eq!(waits_ms(&peer), [110; 4]);
+
         for _ in 0..100 {
             peer.on_reply(400_000);
         }
-
-        let wait_ms = |left_ms| peer.timeout_within(Duration::from_millis(left_ms)).as_millis();
-        assert_eq!([0, 100, 900, 60_000].map(wait_ms), [110, 110, 300, 1_000]);
+        assert_eq!(waits_ms(&peer), [250, 250, 300, 1_000]);
     }
 }
