@@ -30,11 +30,11 @@ use tokio::time::sleep;
 
 use super::key_columns::{KEY_COLUMNS, KeyColumns};
 use super::line::{LineError, LineFields, ParsedLine};
+use super::long_line::LongLineMemory;
 use super::recognition::BodyRecordReader;
 use super::result::ImportTally;
 use super::{FORMAT, LINE_BYTES_MAX, TransferFormat, line_bytes_max};
 use crate::http::problem::{Code, Problem};
-use crate::http::request::body::BodyMemory;
 use crate::http::request::parameter::{FLAG, PREFIX};
 use crate::http::request::query::parameters;
 use crate::http::request::sender::TokenHolder;
@@ -153,14 +153,11 @@ pub(super) async fn import(State(api): Api, request: Request) -> Result<Json<Imp
         assigns_new_versions: restamp,
         prefix: params.prefix.unwrap_or_default(),
         api: &api,
-        client,
         token_holder,
         is_admin,
         tally: &tally,
         at_eof: false,
-        normal_line_bytes,
-        long_line_memory: BodyMemory::default(),
-        reserved_line_bytes: normal_line_bytes,
+        long_line_memory: LongLineMemory::new(&client, normal_line_bytes),
     };
 
     let new_writes = match (params.if_absent, params.linearizable) {
@@ -254,20 +251,13 @@ struct ImportSource<'a> {
     assigns_new_versions: bool,
     prefix: Bytes,
     api: &'a ApiState,
-    client: Requester,
     /// `None` if the cluster does not require tokens.
     token_holder: Option<TokenHolder>,
     /// Whether the client is an administrator. Always true if the cluster does not require tokens.
     is_admin: bool,
     tally: &'a Mutex<ImportTally>,
     at_eof: bool,
-    /// The maximum length of a line whose value is within the current size limits.
-    normal_line_bytes: usize,
-    /// Extra memory, reserved while a line exceeds `normal_line_bytes`. An export contains such
-    /// lines for Terraform states, and for values stored before `VALUE_BYTES_MAX` was lowered.
-    long_line_memory: BodyMemory,
-    /// The line length that the reserved memory covers.
-    reserved_line_bytes: usize,
+    long_line_memory: LongLineMemory,
 }
 
 impl ImportSource<'_> {
@@ -289,7 +279,6 @@ impl ImportSource<'_> {
                 }
                 return Ok(None);
             }
-            self.reserve_for_partial_line().await?;
             self.read_chunk().await?;
         }
     }
@@ -353,32 +342,21 @@ impl ImportSource<'_> {
         Ok(())
     }
 
-    /// Adjusts the reserved memory to the line that is being read, waiting if necessary.
-    async fn reserve_for_partial_line(&mut self) -> Result<(), Problem> {
-        let line_bytes = self.records.buffered_bytes();
-        if line_bytes <= self.normal_line_bytes {
-            // Any long line has been written by now, and other bodies may be waiting for its memory.
-            self.long_line_memory = BodyMemory::default();
-            self.reserved_line_bytes = self.normal_line_bytes;
-        } else if line_bytes > self.reserved_line_bytes {
-            // A line is in memory twice: as text, and as the decoded value.
-            let extra_bytes = 2 * (line_bytes - self.reserved_line_bytes);
-            let client = self.client.as_bulk();
-            let budget = &self.api.body_budget;
-            budget.grow_reservation(&mut self.long_line_memory, &client, extra_bytes).await?;
-            self.reserved_line_bytes = line_bytes;
-        }
-        Ok(())
-    }
-
     /// Waits for the next chunk of the body and feeds it to the parser.
     async fn read_chunk(&mut self) -> Result<(), Problem> {
+        let budget = &self.api.body_budget;
+        let partial_line_bytes = self.records.buffered_bytes();
+        let next_chunk = async {
+            let due_at = self.long_line_memory.cover(budget, partial_line_bytes).await?;
+            budget.next_streamed_chunk(&mut self.body, due_at).await
+        };
+
         let chunk = tokio::select! {
             biased;
             problem = wait_for_token_expiry(&self.api.node, self.token_holder.as_ref()) => {
                 return Err(problem);
             }
-            chunk = self.api.body_budget.next_streamed_chunk(&mut self.body) => chunk?,
+            chunk = next_chunk => chunk?,
             () = wait_for_stop(&self.api.node) => {
                 return Err(Problem::new(Code::NotReady, "the node is stopping"));
             }

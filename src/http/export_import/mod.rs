@@ -16,6 +16,7 @@ mod json_record;
 mod json_values;
 mod key_columns;
 mod line;
+mod long_line;
 mod ndjson;
 mod recognition;
 mod result;

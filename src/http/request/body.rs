@@ -133,7 +133,8 @@ impl BodyBudget {
         self.memory_limit.try_take(client, bytes).ok_or_else(no_memory_problem)
     }
 
-    /// Returns the next chunk of a streamed body, or `None` at its end. There is no size limit.
+    /// Returns the next chunk of a streamed body, or `None` at its end. There is no size limit. The
+    /// body timeout runs from `due_at`.
     ///
     /// # Errors
     /// Fails with `body-timeout` if the client is too slow, or `bad-request` if the body is
@@ -141,8 +142,9 @@ impl BodyBudget {
     pub(in crate::http) async fn next_streamed_chunk(
         &self,
         body: &mut Body,
+        due_at: Instant,
     ) -> Result<Option<Bytes>, Problem> {
-        self.next_chunk(body, Instant::now() + self.timeout, &mut None).await
+        self.next_chunk(body, due_at + self.timeout, &mut None).await
     }
 
     async fn next_chunk(
@@ -223,8 +225,7 @@ impl BodyBudget {
             }
             append_chunk(&mut buffer, &chunk, expected_bytes as usize);
 
-            let extra_time = Duration::from_secs(chunk.len() as u64) / UPLOAD_BYTES_PER_SECOND_MIN;
-            deadline = (deadline + extra_time).min(Instant::now() + self.timeout);
+            deadline = (deadline + upload_time_max(chunk.len())).min(Instant::now() + self.timeout);
         }
 
         if let Some(trailers) = trailers {
@@ -265,6 +266,11 @@ impl BodyBudget {
             self.value_limits.lookup(key).map_or(NODE_LIMIT_LABEL, |_| PREFIX_LIMIT_LABEL);
         value_too_large(self.limit_for(key), setting)
     }
+}
+
+/// Returns how long `bytes` take at the minimum upload rate.
+pub(in crate::http) fn upload_time_max(bytes: usize) -> Duration {
+    Duration::from_secs(bytes as u64) / UPLOAD_BYTES_PER_SECOND_MIN
 }
 
 /// Appends a chunk to a body that is expected to be at most `expected_bytes` long.
@@ -411,22 +417,27 @@ mod tests {
         let mut body = Body::from_stream(slow.chain(stream::pending()));
 
         for _ in 0..10 {
-            assert_eq!(bodies.next_streamed_chunk(&mut body).await.unwrap().unwrap(), "1234567");
+            assert_eq!(
+                bodies.next_streamed_chunk(&mut body, Instant::now()).await.unwrap().unwrap(),
+                "1234567"
+            );
         }
         assert_eq!(
-            bodies.next_streamed_chunk(&mut body).await.unwrap_err().code(),
+            bodies.next_streamed_chunk(&mut body, Instant::now()).await.unwrap_err().code(),
             Code::BodyTimeout
         );
         assert_eq!(started_at.elapsed().as_secs(), 320);
 
         let broken = stream::iter([Ok(Bytes::from_static(b"1")), Err(Error::new("gone"))]);
         let mut body = Body::from_stream(broken);
-        assert!(bodies.next_streamed_chunk(&mut body).await.is_ok());
+        assert!(bodies.next_streamed_chunk(&mut body, Instant::now()).await.is_ok());
         assert_eq!(
-            bodies.next_streamed_chunk(&mut body).await.unwrap_err().code(),
+            bodies.next_streamed_chunk(&mut body, Instant::now()).await.unwrap_err().code(),
             Code::BadRequest
         );
-        assert!(bodies.next_streamed_chunk(&mut Body::empty()).await.unwrap().is_none());
+        assert!(
+            bodies.next_streamed_chunk(&mut Body::empty(), Instant::now()).await.unwrap().is_none()
+        );
     }
 
     const MIB: usize = 1024 * 1024;

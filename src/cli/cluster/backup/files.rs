@@ -121,9 +121,12 @@ impl VerifiedFile {
         });
 
         let file = Arc::clone(&self.file);
+        let path = self.path.clone();
         let frames = chunks.map(move |chunk| {
             let mut bytes = vec![0; (chunk.end - chunk.start) as usize];
-            file.read_exact_at(&mut bytes, chunk.start)?;
+            file.read_exact_at(&mut bytes, chunk.start).map_err(|error| {
+                io::Error::other(format!("cannot read {}: {error}", path.display()))
+            })?;
             Ok(Frame::data(Bytes::from(bytes)))
         });
         StreamBody::new(stream::iter(frames)).boxed_unsync()
