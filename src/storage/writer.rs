@@ -8,7 +8,7 @@
 //! - While foreground mutations are arriving, a batch takes only a few low-priority ones, so that
 //!   clients do not wait long. It always takes some, so that repair makes progress under any load.
 //! - A transaction ends once it has touched [`BATCH_BYTES_MAX`] bytes. The mutations that it did
-//!   not reach begin the next one.
+//!   not reach begin the next one, except that low-priority ones go back to the queue.
 //! - A full queue rejects only replica requests. The node's own tasks await each result, so they
 //!   cannot pile up.
 //! - A reply is sent only after its mutation is committed.
@@ -72,6 +72,10 @@ pub(crate) struct MutationJob {
 }
 
 impl MutationJob {
+    fn is_topology(&self) -> bool {
+        matches!(self.mutation, Mutation::Topology(_))
+    }
+
     fn is_replica_request(&self) -> bool {
         matches!(self.reply_to, MutationReplyTo::Replica(_))
     }
@@ -151,6 +155,24 @@ impl WriteQueue {
         self.wakeup.notify_one();
     }
 
+    /// Takes back the low-priority mutations at the front of `jobs`, so that clients need not wait
+    /// for them. They stay if a new topology has to follow them.
+    fn defer_low_priority(&self, jobs: &mut VecDeque<MutationJob>) {
+        let count = jobs.iter().take_while(|job| job.kind.is_background()).count();
+        if count == 0 {
+            return;
+        }
+
+        let mut backlog = self.backlog.lock();
+        if jobs.iter().chain(&backlog.jobs).any(MutationJob::is_topology) {
+            return;
+        }
+        for job in jobs.drain(..count).rev() {
+            backlog.low_priority_bytes += job.queued_bytes();
+            backlog.low_priority_jobs.push_front(job);
+        }
+    }
+
     /// Waits for work and takes all of it, except that low-priority mutations are limited to one
     /// batch. Returns `None` once the queue is closed and empty.
     fn wait_for_work(
@@ -193,26 +215,11 @@ pub(crate) fn submit_mutation(
     writes: &WriteQueue,
     mutation: Mutation,
 ) -> StoreFuture<MutationOutcome> {
-    let (job, outcome) = own_job(mutation);
-    writes.push([job].into_iter());
-    outcome
-}
-
-/// Like [`submit_mutation`], but queues the mutations together, so that they can share a commit.
-pub(crate) fn submit_mutations(
-    writes: &WriteQueue,
-    mutations: impl Iterator<Item = Mutation>,
-) -> Vec<StoreFuture<MutationOutcome>> {
-    let (jobs, outcomes): (Vec<_>, Vec<_>) = mutations.map(own_job).unzip();
-    writes.push(jobs.into_iter());
-    outcomes
-}
-
-fn own_job(mutation: Mutation) -> (MutationJob, StoreFuture<MutationOutcome>) {
     let (caller, result) = oneshot::channel();
     let job =
         MutationJob { mutation, reply_to: MutationReplyTo::Caller(caller), kind: CallKind::Client };
-    (job, result.map(|result| result.unwrap_or(Err(StoreError::Closing))).boxed())
+    writes.push([job].into_iter());
+    result.map(|result| result.unwrap_or(Err(StoreError::Closing))).boxed()
 }
 
 impl WriteBacklog {
@@ -237,7 +244,7 @@ impl WriteBacklog {
             return;
         }
 
-        if matches!(job.mutation, Mutation::Topology(_)) {
+        if job.is_topology() {
             // Queue the pending low-priority mutations ahead of the new topology. Once a topology
             // is saved, the caller assumes that all earlier mutations are on disk too.
             self.jobs.append(&mut self.low_priority_jobs);
@@ -352,6 +359,7 @@ impl WriterThread {
                     mark = Some(self.status.disk_mark() + 1);
                 }
                 self.commit_next_batch(&mut jobs, mark);
+                self.queue.defer_low_priority(&mut jobs);
             }
 
             cleanup_step = cleanup_step.and_then(|step| self.advance_cleanup(step));
@@ -685,6 +693,28 @@ mod tests {
             .find(|(_, low_priority)| *low_priority < LOW_PRIORITY_BATCH_MAX)
             .unwrap();
         assert_eq!(queued_bytes(&queue), [0, 0]);
+    }
+
+    #[test]
+    fn unreached_low_priority_writes_yield_to_clients_but_not_to_a_topology() {
+        for is_topology in [false, true] {
+            let queue = WriteQueue::new(WAITING_BYTES_MAX);
+            queue.push([job(5, true).0, job(6, true).0].into_iter());
+            let mut jobs = queue.wait_for_work(&mut None).unwrap().1;
+
+            let mut newer = job(0, false).0;
+            if is_topology {
+                newer.mutation = Mutation::Topology(topology(1));
+            }
+            queue.push([newer].into_iter());
+            queue.defer_low_priority(&mut jobs);
+
+            assert_eq!(jobs.len(), if is_topology { 2 } else { 0 });
+            if !is_topology {
+                let next = queue.wait_for_work(&mut None).unwrap().1;
+                assert_eq!(Vec::from_iter(next.iter().map(MutationJob::queued_bytes)), [5, 6, 0]);
+            }
+        }
     }
 
     #[test]

@@ -17,8 +17,9 @@ use tokio::time::{Instant, sleep};
 use crate::parts::NodeParts;
 
 const EXPIRY_INTERVAL_MS: u64 = 1_000;
-/// Keeps transactions short, so that client writes can run between them.
-const ROWS_PER_TRANSACTION: usize = 500;
+/// Keeps transactions short, so that client writes can run between them. The store splits the work
+/// further if the values are large.
+const ROWS_PER_CALL: usize = 500;
 
 metrics::table! {
     EXPIRED_VALUES: Counter = "a3_expired_total",
@@ -54,8 +55,7 @@ pub(crate) async fn run(parts: NodeParts, has_joined: impl Fn() -> bool) {
 async fn expire_idempotency_results(parts: &NodeParts) -> Result<(), StoreError> {
     let NodeParts { store, clock, .. } = parts;
     while clock.has_peer_sample() {
-        let deleted =
-            store.expire_results(clock.median_time().earlier, ROWS_PER_TRANSACTION).await?;
+        let deleted = store.expire_results(clock.median_time().earlier, ROWS_PER_CALL).await?;
         if deleted == 0 {
             break;
         }
@@ -63,8 +63,8 @@ async fn expire_idempotency_results(parts: &NodeParts) -> Result<(), StoreError>
     Ok(())
 }
 
-/// Replaces all expired values with tombstones. To leave time for client writes, each transaction
-/// is followed by an equally long pause.
+/// Replaces all expired values with tombstones. To leave time for client writes, each call to the
+/// store is followed by an equally long pause.
 pub(super) async fn expire_values(parts: &NodeParts) -> Result<(), StoreError> {
     let NodeParts { store, clock, .. } = parts;
 
@@ -82,7 +82,7 @@ pub(super) async fn expire_values(parts: &NodeParts) -> Result<(), StoreError> {
         let started_at = Instant::now();
         let now_ms = clock.median_time().earlier.ms();
         let cutoff = Hlc::from_ms(now_ms - now_ms % EXPIRY_INTERVAL_MS);
-        let expired = store.expire_values(cutoff, ROWS_PER_TRANSACTION).await?;
+        let expired = store.expire_values(cutoff, ROWS_PER_CALL).await?;
         if !expired.is_empty() {
             metrics::counter(EXPIRED_VALUES, &[]).increment(expired.len() as u64);
             for (_, tombstone) in &expired {
@@ -90,7 +90,7 @@ pub(super) async fn expire_values(parts: &NodeParts) -> Result<(), StoreError> {
             }
         }
 
-        if expired.len() < ROWS_PER_TRANSACTION {
+        if expired.len() < ROWS_PER_CALL {
             return Ok(());
         }
         sleep(started_at.elapsed()).await;
@@ -134,7 +134,7 @@ mod tests {
         let clock = &parts.clock;
 
         let due = 2 * EXPIRY_INTERVAL_MS;
-        assert!(due > ROWS_PER_TRANSACTION as u64);
+        assert!(due > ROWS_PER_CALL as u64);
         for n in 1..=due + 5 {
             store.apply(ReplicaRequest::Write { key: key(n), record: value(n) });
         }

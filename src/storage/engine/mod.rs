@@ -2,7 +2,7 @@
 //! it in the writer thread, and tests call it directly.
 //!
 //! Invariants:
-//! - A batch is atomic. Its outcomes may be reported only after [`Engine::apply`] has returned
+//! - A batch is atomic. Its outcomes may be reported only after the engine has returned
 //!   `Ok`, at which point it is as durable as `durability` requires.
 //! - Each mutation is atomic, too. If one hits a damaged page, SQLite refuses to commit, so the
 //!   batch is rolled back and retried without that mutation.

@@ -136,10 +136,12 @@ impl RecordStore for SqliteStore {
                 }
 
                 let step = Mutation::ExpireDue { now, limit: limit - tombstones.len() };
-                let MutationOutcome::Ended(ended) = submit_mutation(&writes, step).await? else {
-                    break;
-                };
-                tombstones.extend(ended);
+                match submit_mutation(&writes, step).await {
+                    Ok(MutationOutcome::Ended(ended)) => tombstones.extend(ended),
+                    Err(error) if tombstones.is_empty() => return Err(error),
+                    // Report what has been committed. The next call meets the error again.
+                    _ => break,
+                }
             }
             Ok(tombstones)
         }

@@ -6,13 +6,14 @@ use std::sync::Arc;
 use a3_ports::{SlotEntry, SlotPage, StoreFuture, TransferStore};
 use a3_types::{Floor, Key, LeafSet, ResultId, Slot, SlotSet, StoredResult, Token, TokenSeed};
 use futures_util::FutureExt;
-use futures_util::future::try_join_all;
+use futures_util::future::join_all;
 
 use super::{SqliteStore, token_seed};
 use crate::engine::{Mutation, MutationOutcome, STEP_BYTES_MAX, slot_transfer};
 use crate::index::counters::Counters;
 use crate::metrics::read_error;
-use crate::writer::{WriteQueue, dropped_row_count, ignore_outcome, submit_mutations};
+use crate::tables::row;
+use crate::writer::{WriteQueue, dropped_row_count, ignore_outcome, submit_mutation};
 
 /// The maximum number of slots that are dropped concurrently.
 const CONCURRENT_SLOTS: usize = 16;
@@ -32,11 +33,12 @@ fn drop_slots(
         let mut remaining: VecDeque<Slot> = slots.iter().collect();
         while !remaining.is_empty() {
             let batch = take_small_slots(&mut remaining, &counters);
-            let steps = batch.iter().map(|slot| Mutation::DropSlot { seed, slot: *slot });
-            let outcomes = try_join_all(submit_mutations(&writes, steps)).await?;
+            let steps = batch
+                .iter()
+                .map(|slot| submit_mutation(&writes, Mutation::DropSlot { seed, slot: *slot }));
 
-            for (slot, outcome) in batch.iter().zip(outcomes) {
-                let MutationOutcome::DroppedPart(rows, has_more) = outcome else { continue };
+            for (slot, step) in batch.iter().zip(join_all(steps).await) {
+                let MutationOutcome::DroppedPart(rows, has_more) = step? else { continue };
                 total += rows;
                 if has_more {
                     remaining.push_front(*slot);
@@ -63,6 +65,33 @@ fn take_small_slots(remaining: &mut VecDeque<Slot>, counters: &Counters) -> Vec<
     slots
 }
 
+impl SqliteStore {
+    /// Splits `items` into steps, by the size of the stored values that they may read or free.
+    fn split_into_steps<T: Send + 'static>(
+        &self,
+        items: Vec<(Token, T)>,
+        key_of: fn(&T) -> &Key,
+    ) -> StoreFuture<Vec<Vec<(Token, T)>>> {
+        self.read_pool.read(move |conn, _| {
+            let mut steps = Vec::new();
+            let mut step = Vec::new();
+            let mut bytes = 0;
+
+            for (token, item) in items {
+                if bytes >= STEP_BYTES_MAX {
+                    steps.push(std::mem::take(&mut step));
+                    bytes = 0;
+                }
+                bytes += row::large_value_len(conn, token.slot(), key_of(&item)) as u64;
+                step.push((token, item));
+            }
+
+            steps.push(step);
+            Ok(steps)
+        })
+    }
+}
+
 impl TransferStore for SqliteStore {
     fn slot_page(&self, slot: Slot, after: Option<Key>) -> StoreFuture<SlotPage> {
         self.slot_page_for_leaves(slot, LeafSet::ALL, after)
@@ -82,10 +111,16 @@ impl TransferStore for SqliteStore {
     }
 
     fn merge_slot(&self, entries: Vec<(Token, SlotEntry)>) -> StoreFuture<()> {
-        // Each entry may replace a large value, so let the writer end a transaction between them.
-        let merges = entries.into_iter().map(|entry| Mutation::MergeEntries(vec![entry]));
-        let outcomes = try_join_all(submit_mutations(&self.write_queue, merges));
-        outcomes.map(|outcomes| outcomes.map(drop)).boxed()
+        let steps = self.split_into_steps(entries, |(key, ..)| key);
+        let writes = self.write_queue.clone();
+
+        async move {
+            for entries in steps.await? {
+                submit_mutation(&writes, Mutation::MergeEntries(entries)).await?;
+            }
+            Ok(())
+        }
+        .boxed()
     }
 
     fn results(
@@ -105,11 +140,18 @@ impl TransferStore for SqliteStore {
     }
 
     fn drop_records_below_floor(&self, floor: Floor, keys: Vec<(Token, Key)>) -> StoreFuture<u64> {
-        // Each key may have a large value, so let the writer end a transaction between them.
-        let drops = keys.into_iter().map(|key| Mutation::DropCovered { floor, keys: vec![key] });
-        let outcomes = submit_mutations(&self.write_queue, drops);
-        let counts = try_join_all(outcomes.into_iter().map(dropped_row_count));
-        counts.map(|counts| Ok(counts?.into_iter().sum())).boxed()
+        let steps = self.split_into_steps(keys, |key| key);
+        let writes = self.write_queue.clone();
+
+        async move {
+            let mut total = 0;
+            for keys in steps.await? {
+                let step = submit_mutation(&writes, Mutation::DropCovered { floor, keys });
+                total += dropped_row_count(step).await?;
+            }
+            Ok(total)
+        }
+        .boxed()
     }
 
     fn drop_slots(&self, slots: SlotSet) -> StoreFuture<u64> {

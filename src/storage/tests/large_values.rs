@@ -81,7 +81,7 @@ fn deletes_that_arrive_together_are_split_into_transactions() {
 
 #[test]
 fn transferred_tombstones_are_split_into_transactions() {
-    check_removal(BATCH_BYTES_MAX, put, |store, keys| {
+    check_removal(STEP_BYTES_MAX, put, |store, keys| {
         let entry = |(token, key): (Token, Key)| {
             let tombstone = record(&key, 6, Content::Tombstone);
             (token, (key, Some(tombstone), None))
@@ -92,7 +92,7 @@ fn transferred_tombstones_are_split_into_transactions() {
 
 #[test]
 fn values_below_a_floor_are_dropped_in_several_transactions() {
-    check_removal(BATCH_BYTES_MAX, put, |store, keys| {
+    check_removal(STEP_BYTES_MAX, put, |store, keys| {
         let floor = Floor { written: Hlc(9), version: version(9), ..Floor::default() };
         assert_eq!(wait(store.drop_records_below_floor(floor, keys)), VALUES as u64);
     });

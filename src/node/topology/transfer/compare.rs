@@ -15,7 +15,7 @@ use super::{CALL_TIMEOUT, FetchError, SlotTransfer, protocol_error, refusal_erro
 /// How long to wait for a slot's hashes, which the store computes after startup.
 const HASH_TIMEOUT: Duration = Duration::from_secs(60);
 const HASH_POLL_INTERVAL: Duration = Duration::from_millis(20);
-const DROPS_PER_TRANSACTION: usize = 256;
+const DROPS_PER_CALL: usize = 256;
 
 impl SlotTransfer {
     /// Inspects the rows that this node already has for the slot. `floor` is the highest purge
@@ -178,7 +178,7 @@ impl SlotTransfer {
             keys.filter(|(token, _)| !existing.received_tokens.contains(token)).collect();
 
         let mut dropped = 0;
-        for batch in keys.chunks(DROPS_PER_TRANSACTION) {
+        for batch in keys.chunks(DROPS_PER_CALL) {
             dropped +=
                 self.parts.store.drop_records_below_floor(existing.floor, batch.to_vec()).await?;
         }
