@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterator
 import pytest
 from cluster import Answer, Client, Cluster, Failed, Node, aim, check, free_ports, path_of, program, run, wait_until
 from memory import limited
-from release import COMMITS, PREVIOUS, build
+from release import PREVIOUS, Release
 
 MIB = 1 << 20
 PREFIX = "files/"
@@ -275,7 +275,7 @@ def test_tour(corner: Corner, tmp_path: pathlib.Path) -> None:
 
 def test_previous_release(tmp_path: pathlib.Path) -> None:
     """The previous release restores a new backup that has several parts."""
-    previous = build(COMMITS[PREVIOUS])
+    previous = Release(PREVIOUS, tmp_path).program
     values = {f"{PREFIX}{number}": random.Random(number).randbytes(MIB) for number in range(60)}
 
     with Cluster(count=1, rf=1) as cluster:
