@@ -7,8 +7,8 @@
 //!   ordered among themselves. A new topology is applied after everything submitted before it.
 //! - While foreground mutations are arriving, a batch takes only a few low-priority ones, so that
 //!   clients do not wait long. It always takes some, so that repair makes progress under any load.
-//! - A transaction ends once it has touched [`BATCH_BYTES_MAX`] bytes. The mutations that it did
-//!   not reach begin the next one, except that low-priority ones go back to the queue.
+//! - A transaction ends once it has touched [`BATCH_BYTES_MAX`] bytes. If it ends early, the
+//!   deletes that it did not reach get low priority, because they may free large values too.
 //! - A full queue rejects only replica requests. The node's own tasks await each result, so they
 //!   cannot pile up.
 //! - A reply is sent only after its mutation is committed.
@@ -74,6 +74,13 @@ pub(crate) struct MutationJob {
 impl MutationJob {
     fn is_topology(&self) -> bool {
         matches!(self.mutation, Mutation::Topology(_))
+    }
+
+    /// Whether later mutations may overtake this one. The network can delay a delete just as well.
+    fn may_be_deferred(&self) -> bool {
+        let is_delete =
+            matches!(&self.mutation, Mutation::Write { record, .. } if record.is_tombstone());
+        is_delete || self.kind.is_background()
     }
 
     fn is_replica_request(&self) -> bool {
@@ -155,19 +162,18 @@ impl WriteQueue {
         self.wakeup.notify_one();
     }
 
-    /// Takes back the low-priority mutations at the front of `jobs`, so that clients need not wait
-    /// for them. They stay if a new topology has to follow them.
-    fn defer_low_priority(&self, jobs: &mut VecDeque<MutationJob>) {
-        let count = jobs.iter().take_while(|job| job.kind.is_background()).count();
-        if count == 0 {
-            return;
-        }
-
+    /// Takes back the deletes and low-priority mutations in `jobs`, so that other writes need not
+    /// wait for them. They stay if a new topology has to follow them.
+    fn defer(&self, jobs: &mut VecDeque<MutationJob>) {
         let mut backlog = self.backlog.lock();
         if jobs.iter().chain(&backlog.jobs).any(MutationJob::is_topology) {
             return;
         }
-        for job in jobs.drain(..count).rev() {
+
+        let (deferred, kept): (VecDeque<_>, _) =
+            jobs.drain(..).partition(MutationJob::may_be_deferred);
+        *jobs = kept;
+        for job in deferred.into_iter().rev() {
             backlog.low_priority_bytes += job.queued_bytes();
             backlog.low_priority_jobs.push_front(job);
         }
@@ -359,7 +365,6 @@ impl WriterThread {
                     mark = Some(self.status.disk_mark() + 1);
                 }
                 self.commit_next_batch(&mut jobs, mark);
-                self.queue.defer_low_priority(&mut jobs);
             }
 
             cleanup_step = cleanup_step.and_then(|step| self.advance_cleanup(step));
@@ -427,7 +432,7 @@ impl WriterThread {
     }
 
     /// Commits the first of `jobs` in one transaction, along with a new disk mark if one is given.
-    /// Removes the jobs that it has answered.
+    /// Removes the jobs that it has answered or deferred.
     fn commit_next_batch(&mut self, jobs: &mut VecDeque<MutationJob>, mark: Option<u64>) {
         if let Some(error) = self.status.failure() {
             return reject_all(take_receivers(jobs, jobs.len()), Refusal::WritesStopped, &error);
@@ -462,9 +467,14 @@ impl WriterThread {
         }
 
         self.status.metrics.commit_seconds.record(started_at.elapsed());
-        self.status.metrics.commit_batch_size.record(outcomes.len() as f64);
-        for (receiver, outcome) in take_receivers(jobs, outcomes.len()).zip(outcomes) {
+        let applied_count = outcomes.len();
+        self.status.metrics.commit_batch_size.record(applied_count as f64);
+        for (receiver, outcome) in take_receivers(jobs, applied_count).zip(outcomes) {
             receiver.send(outcome, &self.value_pool);
+        }
+
+        if applied_count < job_count {
+            self.queue.defer(jobs);
         }
 
         self.checkpointer.on_commit(&self.engine.conn);
@@ -696,23 +706,27 @@ mod tests {
     }
 
     #[test]
-    fn unreached_low_priority_writes_yield_to_clients_but_not_to_a_topology() {
-        for is_topology in [false, true] {
+    fn deletes_and_repairs_make_way_for_other_writes_but_not_for_a_topology() {
+        for has_topology in [false, true] {
+            let key = Key::new("k").unwrap();
+            let record = Record::new(&key, Version::default(), Hlc(1), Content::Tombstone);
+            let mutation = Mutation::Write { token: Token(0), key, record };
+            let delete = MutationJob { mutation, ..job(0, false).0 };
+            let mut jobs = VecDeque::from([job(5, true).0, job(6, false).0, delete]);
+
             let queue = WriteQueue::new(WAITING_BYTES_MAX);
-            queue.push([job(5, true).0, job(6, true).0].into_iter());
-            let mut jobs = queue.wait_for_work(&mut None).unwrap().1;
-
-            let mut newer = job(0, false).0;
-            if is_topology {
-                newer.mutation = Mutation::Topology(topology(1));
+            if has_topology {
+                drop(submit_mutation(&queue, Mutation::Topology(topology(1))));
             }
-            queue.push([newer].into_iter());
-            queue.defer_low_priority(&mut jobs);
+            queue.defer(&mut jobs);
 
-            assert_eq!(jobs.len(), if is_topology { 2 } else { 0 });
-            if !is_topology {
-                let next = queue.wait_for_work(&mut None).unwrap().1;
-                assert_eq!(Vec::from_iter(next.iter().map(MutationJob::queued_bytes)), [5, 6, 0]);
+            let sizes =
+                |jobs: VecDeque<_>| Vec::from_iter(jobs.iter().map(MutationJob::queued_bytes));
+            if has_topology {
+                assert_eq!(sizes(jobs), [5, 6, 0]);
+            } else {
+                assert_eq!(sizes(jobs), [6]);
+                assert_eq!(sizes(queue.wait_for_work(&mut None).unwrap().1), [5, 0]);
             }
         }
     }
