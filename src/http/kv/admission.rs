@@ -131,6 +131,16 @@ impl AdmissionControl {
         Ok(Permit { deadline, _operations: Some(share), byte_reservation: large_write })
     }
 
+    /// Counts a write that needs no permit among those in progress, if it is large. Other writes
+    /// may have to wait for it.
+    pub(in crate::http) fn announce_write(
+        &self,
+        client: &Requester,
+        bytes: usize,
+    ) -> Option<Share> {
+        (bytes > SMALL_VALUE_BYTES_MAX).then(|| self.write_bytes_limit.force_take(client, bytes))
+    }
+
     /// Extends a write's timeout, because the disks may first have to finish all the large writes
     /// that are in progress.
     fn extend_for_backlog(&self, timeout: Duration) -> Duration {

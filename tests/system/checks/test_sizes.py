@@ -215,9 +215,9 @@ class Tour:
             self.check_all(consistency="all")
 
     def change_topology(self, name: str, change: Callable[[], object]) -> None:
-        """Checks that no node fetches a value twice."""
+        """Checks that no node starts over, or fetches more than it stores."""
         def received() -> dict[str, float]:
-            return {node.name: node.metric('a3_transfer_keys_total{direction="received"}') for node in self.cluster.nodes}
+            return {node.name: node.metric('a3_anti_entropy_bytes_total{direction="received"}') for node in self.cluster.nodes}
 
         with self.step(name):
             before = received()
@@ -225,10 +225,12 @@ class Tour:
             self.cluster.settle(PATIENCE)
             self.check_all(consistency="all")
 
-            fetched = max(count - before.get(node, 0) for node, count in received().items())
-            # The small keys keep changing, so each source may send them.
-            check(fetched <= len(self.keys) + 3 * SMALL_KEYS, f"a node fetched at most {fetched:.0f} keys")
+            after = received()
             for node in self.cluster.nodes:
+                fetched = after[node.name] - before.get(node.name, 0)
+                stored = node.metric("a3_store_bytes")
+                if fetched > stored + self.corner.value_bytes:
+                    raise Failed(f"{node.name} fetched {fetched:,.0f} bytes, but stores only {stored:,.0f}")
                 if "cannot transfer or drop slots" in pathlib.Path(node.log).read_text():
                     raise Failed(f"{node.name} started a transfer over:\n{node.tail()}")
 

@@ -56,7 +56,8 @@ pub enum ImportEntry {
 }
 
 impl ImportLine {
-    fn bytes(&self) -> usize {
+    /// Returns the size of the line's value.
+    pub fn bytes(&self) -> usize {
         match &self.entry {
             ImportEntry::Exact { content, .. } => content.size(),
             ImportEntry::New { content: NewContent::Value { bytes, .. }, .. } => bytes.len(),
