@@ -227,8 +227,7 @@ async function* entries(transport, prefix, { after, limit }, sendOptions) {
   for await (const items of listing) {
     for (const item of items) {
       const entry =
-        rest.entryOfItem(item) ??
-        (await readOne(transport, item.key, "quorum", sendOptions)).entry;
+        rest.entryOfItem(item) ?? (await readOne(transport, item.key, "quorum", sendOptions)).entry;
       if (entry) yield entry;
     }
   }

@@ -20,6 +20,7 @@ async function fakeNode(t, fitting) {
 
   const address = await serve(t, async (request, response) => {
     const { pathname } = new URL(request.url, "http://node");
+    response.setHeader("Content-Type", "application/json");
     if (pathname === "/batch") {
       let body = "";
       for await (const chunk of request) body += chunk;

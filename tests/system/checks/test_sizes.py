@@ -9,7 +9,6 @@ import dataclasses
 import json
 import pathlib
 import random
-import subprocess
 import threading
 import time
 import urllib.request
