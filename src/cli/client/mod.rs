@@ -19,12 +19,13 @@ use std::io;
 use std::time::Duration;
 
 use a3_types::Level;
+use a3_types::limits::VALUE_BYTES_CEILING;
 use a3_types::units::format_duration;
 use bytes::Bytes;
 use clap::Args;
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt as _, Full};
-use hyper::body::Incoming;
+use hyper::body::{Body as _, Incoming};
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderValue, IF_MATCH};
 use hyper::{Method, Request, Response};
 use hyper_util::client::legacy::Client as HyperClient;
@@ -113,6 +114,9 @@ pub(super) fn key_path(key: &[u8]) -> String {
     format!("/kv/{}", percent_encode(key, KEY_ESCAPE_SET))
 }
 
+/// Enough for a page with the largest value, which JSON escaping can double.
+const PREALLOCATED_BYTES_MAX: usize = 3 * VALUE_BYTES_CEILING;
+
 /// A fully buffered response, which may have any status.
 #[derive(Debug)]
 pub(super) struct RestResponse {
@@ -189,14 +193,17 @@ impl Client {
     ) -> Result<RestResponse, CliError> {
         let response =
             self.http_client.request(request).await.map_err(|e| transport_error(address, &e))?;
-        let (head, body) = response.into_parts();
-        let body = body.collect().await.map_err(|e| truncated_response_error(address, &e))?;
+        let (head, mut body) = response.into_parts();
 
-        Ok(RestResponse {
-            status: head.status.as_u16(),
-            headers: head.headers,
-            body: body.to_bytes(),
-        })
+        // Append each chunk as it arrives. Collecting them first would hold a large value twice.
+        let announced_bytes = body.size_hint().lower() as usize;
+        let mut bytes = Vec::with_capacity(announced_bytes.min(PREALLOCATED_BYTES_MAX));
+        while let Some(frame) = body.frame().await {
+            let frame = frame.map_err(|e| truncated_response_error(address, &e))?;
+            bytes.extend_from_slice(&frame.into_data().unwrap_or_default());
+        }
+
+        Ok(RestResponse { status: head.status.as_u16(), headers: head.headers, body: bytes.into() })
     }
 
     /// Probes a node and returns the HTTP status.

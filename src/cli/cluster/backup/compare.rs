@@ -4,6 +4,7 @@
 
 use std::borrow::Cow;
 use std::collections::VecDeque;
+use std::fmt;
 use std::ops::Range;
 
 use a3_types::limits::LISTING_ITEMS_MAX;
@@ -11,8 +12,9 @@ use a3_types::text::pluralize;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
-use ring::digest::{Context, SHA256};
-use serde::{Deserialize, Serialize};
+use ring::digest::{Context, Digest, SHA256, digest};
+use serde::de::Visitor;
+use serde::{Deserialize, Deserializer, Serialize};
 
 use super::directory::ClusterBackup;
 use super::files::VerifiedFile;
@@ -35,8 +37,8 @@ const BASE64_PIECE_BYTES: usize = 64 * 1024;
 struct RecordFields<'a> {
     key: String,
     key_base64: Option<String>,
-    #[serde(borrow)]
-    value: Cow<'a, str>,
+    #[serde(deserialize_with = "hash_text")]
+    value: Option<Digest>,
     #[serde(borrow)]
     value_base64: Cow<'a, str>,
     content_type: Option<String>,
@@ -47,13 +49,35 @@ struct RecordFields<'a> {
 impl RecordFields<'_> {
     /// Returns the SHA-256 of the value's bytes, whichever field holds them.
     fn value_hash(&self) -> Result<Vec<u8>, base64::DecodeError> {
+        if let Some(hash) = self.value {
+            return Ok(hash.as_ref().to_vec());
+        }
+
         let mut hash = Context::new(&SHA256);
-        hash.update(self.value.as_bytes());
         for piece in self.value_base64.as_bytes().chunks(BASE64_PIECE_BYTES) {
             hash.update(&BASE64_STANDARD.decode(piece)?);
         }
         Ok(hash.finish().as_ref().to_vec())
     }
+}
+
+/// Hashes a JSON string in the parser's buffer, because a copy could take 64 MiB.
+fn hash_text<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Digest>, D::Error> {
+    struct TextHasher;
+
+    impl Visitor<'_> for TextHasher {
+        type Value = Digest;
+
+        fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+            formatter.write_str("a string")
+        }
+
+        fn visit_str<E>(self, text: &str) -> Result<Digest, E> {
+            Ok(digest(&SHA256, text.as_bytes()))
+        }
+    }
+
+    deserializer.deserialize_str(TextHasher).map(Some)
 }
 
 #[derive(Clone, Deserialize)]
