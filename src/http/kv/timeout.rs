@@ -35,8 +35,7 @@ impl<'a> Scope<'a> {
 pub(in crate::http) fn default_timeout(api: &ApiState, scope: Scope<'_>) -> Duration {
     match scope {
         Scope::Key { key, level, written_bytes } => {
-            let extra_bytes =
-                api.body_budget.limit_for(key).saturating_sub(DEFAULT_VALUE_BYTES_MAX);
+            let extra_bytes = largest_value_bytes(api, key).saturating_sub(DEFAULT_VALUE_BYTES_MAX);
             let local_timeout = api.request_timeout + transfer_time(extra_bytes);
             extend(local_timeout, api.node.request_allowance(key, level, written_bytes))
         }
@@ -45,6 +44,14 @@ pub(in crate::http) fn default_timeout(api: &ApiState, scope: Scope<'_>) -> Dura
             (api.request_timeout * BATCH_MULTIPLIER + api.node.site_allowance()).min(TIMEOUT_MAX)
         }
     }
+}
+
+/// Returns the size of the largest value that a request for `key` may have to wait for. While slots
+/// move, that can be any key's value, and no fallback may stand in for a replica that is storing it.
+fn largest_value_bytes(api: &ApiState, key: &Key) -> usize {
+    let for_key = api.body_budget.limit_for(key);
+    let for_any_key = api.body_budget.largest_value_bytes();
+    if for_any_key > for_key && api.node.is_moving_slots() { for_any_key } else { for_key }
 }
 
 /// Extends a timeout, but not beyond the longest one that a proposer accepts.
