@@ -548,4 +548,8 @@ async fn small_node_imports_values_at_and_above_its_limit() {
     };
     import("at-limit", 1 << 20).await;
     import("above-limit", 2 << 20).await;
+
+    let too_long_for_the_memory = line(&json!({"key": "k", "value": "x".repeat(25 << 20)}));
+    let result = refused(&node, "", too_long_for_the_memory).await;
+    assert_eq!(result["problems"][0]["code"], "line-too-long");
 }

@@ -141,6 +141,8 @@ pub(super) async fn import(State(api): Api, request: Request) -> Result<Json<Imp
         permit.ok_or_else(|| Problem::new(Code::Overloaded, "too many imports are running"))?;
     let normal_line_bytes = line_bytes_max(api.body_budget.largest_value_bytes());
     let _memory = api.body_budget.reserve(&client, 2 * normal_line_bytes + BUFFERED_BYTES_MAX)?;
+    let longest_line_bytes =
+        api.body_budget.affordable_line_bytes().max(normal_line_bytes).min(LINE_BYTES_MAX);
 
     let dry_run = params.dry_run.unwrap_or_default();
     let tally = Mutex::new(ImportTally::new(dry_run));
@@ -149,7 +151,8 @@ pub(super) async fn import(State(api): Api, request: Request) -> Result<Json<Imp
     let is_admin = token_holder.as_ref().is_none_or(|TokenHolder(token)| token.grants.admin);
     let mut source = ImportSource {
         body,
-        records: BodyRecordReader::new(format, LINE_BYTES_MAX).with_key_columns(params.key_column),
+        records: BodyRecordReader::new(format, longest_line_bytes)
+            .with_key_columns(params.key_column),
         assigns_new_versions: restamp,
         prefix: params.prefix.unwrap_or_default(),
         api: &api,

@@ -37,6 +37,7 @@ pub(in crate::http) struct BodyBudget {
     value_limits: PrefixRules<usize>,
     largest_value_bytes: usize,
     batch_bytes_max: usize,
+    affordable_line_bytes: usize,
     timeout: Duration,
     memory_limit: Arc<SharedLimit>,
     /// A lock that lets one request body at a time exceed the memory limit, so that partially read
@@ -65,6 +66,8 @@ impl BodyBudget {
             value_limits: options.value_limits.clone(),
             largest_value_bytes: options.largest_value_bytes(),
             batch_bytes_max: options.batch_bytes_max,
+            // Reads get a quarter of the node's memory. A line and its decoded value may take three.
+            affordable_line_bytes: options.memory.read_bytes / 2 * 3,
             timeout: options.body_timeout,
             memory_limit: SharedLimit::for_bytes(options.memory.body_bytes),
             over_limit_lock: Arc::default(),
@@ -173,6 +176,11 @@ impl BodyBudget {
     /// Returns the highest value size limit across all prefixes.
     pub(in crate::http) fn largest_value_bytes(&self) -> usize {
         self.largest_value_bytes
+    }
+
+    /// Returns the length of the longest line of an import that fits into the node's memory.
+    pub(in crate::http) fn affordable_line_bytes(&self) -> usize {
+        self.affordable_line_bytes
     }
 
     pub(in crate::http) fn limit_for(&self, key: &Key) -> usize {

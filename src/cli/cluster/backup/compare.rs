@@ -47,17 +47,18 @@ struct RecordFields<'a> {
 }
 
 impl RecordFields<'_> {
-    /// Returns the SHA-256 of the value's bytes, whichever field holds them.
-    fn value_hash(&self) -> Result<Vec<u8>, base64::DecodeError> {
+    /// Returns the SHA-256 of the value's bytes, whichever field holds them, or `None` if they are
+    /// not valid base64. The import then rejects only that line.
+    fn value_hash(&self) -> Option<Vec<u8>> {
         if let Some(hash) = self.value {
-            return Ok(hash.as_ref().to_vec());
+            return Some(hash.as_ref().to_vec());
         }
 
         let mut hash = Context::new(&SHA256);
         for piece in self.value_base64.as_bytes().chunks(BASE64_PIECE_BYTES) {
-            hash.update(&BASE64_STANDARD.decode(piece)?);
+            hash.update(&BASE64_STANDARD.decode(piece).ok()?);
         }
-        Ok(hash.finish().as_ref().to_vec())
+        Some(hash.finish().as_ref().to_vec())
     }
 }
 
@@ -81,7 +82,7 @@ fn hash_text<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Digest
 }
 
 #[derive(Clone, Deserialize)]
-#[serde(try_from = "RecordFields")]
+#[serde(from = "RecordFields")]
 pub(super) struct ComparedRecord {
     /// The key, which is empty if this is the summary line that ends a backup part.
     pub(super) key: Vec<u8>,
@@ -90,20 +91,18 @@ pub(super) struct ComparedRecord {
     expires_at_ms: Option<u64>,
 }
 
-impl TryFrom<RecordFields<'_>> for ComparedRecord {
-    type Error = base64::DecodeError;
-
-    fn try_from(fields: RecordFields<'_>) -> Result<Self, Self::Error> {
-        let value_hash = fields.value_hash()?;
+impl From<RecordFields<'_>> for ComparedRecord {
+    fn from(fields: RecordFields<'_>) -> Self {
+        let value_hash = fields.value_hash().filter(|_| !fields.damaged);
         // Exports omit the default content type, whereas listings include it.
         let content_type =
             fields.content_type.filter(|content_type| content_type != "application/octet-stream");
 
-        Ok(Self {
+        Self {
             key: key_bytes(&fields.key, fields.key_base64.as_deref()),
-            content: (!fields.damaged).then_some((value_hash, content_type)),
+            content: value_hash.map(|hash| (hash, content_type)),
             expires_at_ms: fields.expires_at_ms,
-        })
+        }
     }
 }
 
@@ -358,6 +357,7 @@ mod tests {
         for other in [
             json!({"value": "b", "expires_at_ms": 9}),
             json!({"value": "a"}),
+            json!({"value_base64": "!", "expires_at_ms": 9}),
             json!({"value": "a", "content_type": "text/plain", "expires_at_ms": 9}),
         ] {
             assert_eq!(against(other), Difference::Different);
