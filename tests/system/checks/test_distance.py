@@ -357,6 +357,15 @@ def stall(victim: Node, others: list[Node]) -> None:
         victim.send(signal.SIGCONT)
 
 
+def wait_until_reconnected(cluster: Cluster) -> None:
+    """After a short cut, the cluster looks healthy while TCP is still backing off. The next outage would then be a second fault."""
+    def all_links_work() -> bool:
+        return all(node.put(f"link-{number}", b"v", consistency="all").ok for node in cluster.nodes for number in range(8))
+
+    wait_until("every node can write to every replica", all_links_work, 60)
+    cluster.settle()
+
+
 def write_while_cut_off(sites: Sites, cluster: Cluster, victim: Node, counters: list[str]) -> list[Answer]:
     """Starts each write on schedule, without retries, and cuts the victim off after the first quarter."""
     survivors = cluster.others(victim)
@@ -395,7 +404,7 @@ def test_outages(round_trip_ms: int, rf: int) -> None:
 
             failures = [answer for answer in answers if not answer.ok]
             check(not failures, f"{victim.name} is cut off: {len(failures)} of {len(answers)} writes fail {failures[:1] or ''}")
-            cluster.settle()
+            wait_until_reconnected(cluster)
             if rf == 3:
                 total = sum(victim.get(counter, consistency="linearizable").json() for counter in counters)
                 check(total == WRITES_PER_OUTAGE // 2, f"the counters add up to {total}")
