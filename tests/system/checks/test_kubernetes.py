@@ -4,7 +4,8 @@
 
 A3_KUBE_CONTEXT names a test cluster. That cluster needs the image A3_IMAGE, built from the
 Dockerfile. This machine needs kubectl and helm, and must reach its services and pods, and use its DNS. The default storage class
-must allow expansion. Each case creates a namespace of its own, and deletes it. Together they take about twenty minutes.
+must allow expansion. Each case creates a namespace of its own, and deletes it. Together they take about twenty minutes,
+and claim more than twenty volumes.
 """
 
 import collections

@@ -17,7 +17,7 @@ use serde::de::Visitor;
 use serde::{Deserialize, Deserializer, Serialize};
 
 use super::directory::ClusterBackup;
-use super::files::VerifiedFile;
+use super::files::{Line, VerifiedFile};
 use super::with_retries;
 use crate::cli::CliError;
 use crate::cli::arguments::{KeyArg, display_key};
@@ -123,6 +123,9 @@ impl ComparedRecord {
     }
 }
 
+/// A record of a backup, and the position of its line in the part.
+type PlacedRecord = (ComparedRecord, Range<u64>);
+
 /// The key prefixes to restore. They are sorted and do not overlap.
 pub(super) struct Prefixes(Vec<Vec<u8>>);
 
@@ -147,20 +150,18 @@ impl Prefixes {
         Ok(Self(prefixes))
     }
 
-    /// Returns the records in `part` that match one of the prefixes, each with the position of its
-    /// line.
+    /// Returns the records in `part` that match one of the prefixes.
     pub(super) fn matching_records(
         &self,
         part: &VerifiedFile,
-    ) -> Result<impl Iterator<Item = Result<(ComparedRecord, Range<u64>), CliError>>, CliError>
-    {
+    ) -> Result<impl Iterator<Item = Result<PlacedRecord, CliError>>, CliError> {
         let is_wanted =
             |key: &[u8]| !key.is_empty() && self.0.iter().any(|prefix| key.starts_with(prefix));
         let invalid_record =
             |error| CliError::Failed(format!("the backup contains an invalid record: {error}"));
 
         let records = part.lines()?.map(move |line| {
-            let (text, position) = line?;
+            let Line { text, position } = line?;
             let record: ComparedRecord = serde_json::from_slice(&text).map_err(invalid_record)?;
             Ok(is_wanted(&record.key).then_some((record, position)))
         });

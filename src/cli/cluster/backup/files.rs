@@ -57,6 +57,11 @@ impl NewFile {
     }
 }
 
+pub(super) struct Line {
+    pub(super) text: Vec<u8>,
+    pub(super) position: Range<u64>,
+}
+
 /// An open file whose size and checksum match the manifest.
 pub(super) struct VerifiedFile {
     path: PathBuf,
@@ -94,10 +99,7 @@ impl VerifiedFile {
         Ok(BufReader::with_capacity(CHUNK_BYTES, file))
     }
 
-    /// Returns each line with its position in the file.
-    pub(super) fn lines(
-        &self,
-    ) -> Result<impl Iterator<Item = Result<(Vec<u8>, Range<u64>), CliError>>, CliError> {
+    pub(super) fn lines(&self) -> Result<impl Iterator<Item = Result<Line, CliError>>, CliError> {
         let mut reader = self.reader()?;
         let mut end = 0;
 
@@ -109,7 +111,7 @@ impl VerifiedFile {
 
             let start = end;
             end += line.len() as u64;
-            (start < end).then_some(Ok((line, start..end)))
+            (start < end).then_some(Ok(Line { text: line, position: start..end }))
         }))
     }
 
@@ -189,7 +191,7 @@ mod tests {
         assert_eq!(file.line_count, 4);
 
         let lines = file.lines().unwrap().map(Result::unwrap);
-        let selected = lines.filter(|(line, _)| line != b"skipped\n").map(|(_, range)| range);
+        let selected = lines.filter(|line| line.text != b"skipped\n").map(|line| line.position);
         let mut body = file.stream(selected.collect());
 
         let mut sent = Vec::new();
