@@ -93,7 +93,7 @@ pub(super) struct ComparedRecord {
 
 impl From<RecordFields<'_>> for ComparedRecord {
     fn from(fields: RecordFields<'_>) -> Self {
-        let value_hash = fields.value_hash().filter(|_| !fields.damaged);
+        let value_hash = if fields.damaged { None } else { fields.value_hash() };
         // Exports omit the default content type, whereas listings include it.
         let content_type =
             fields.content_type.filter(|content_type| content_type != "application/octet-stream");
