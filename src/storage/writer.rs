@@ -5,6 +5,9 @@
 //!   previous commit.
 //! - Mutations are applied and answered in submission order, except that low-priority ones are only
 //!   ordered among themselves. A new topology is applied after everything submitted before it.
+//! - A clock reservation overtakes all other mutations. The node cannot coordinate writes without
+//!   it, even those that do not need this disk. It may overtake a release of the clock too, because
+//!   the node issues no more timestamps by then.
 //! - While foreground mutations are arriving, a batch takes only a few low-priority ones, so that
 //!   clients do not wait long. It always takes some, so that repair makes progress under any load.
 //! - A transaction ends once it has touched [`BATCH_BYTES_MAX`] bytes. If it ends early, the
@@ -24,7 +27,7 @@ use a3_ports::{
     CallKind, Refusal, ReplicaReply, ReplyTo, Reservation, StoreError, StoreFuture, ValuePool, log,
 };
 use a3_types::PrefixRules;
-use a3_types::limits::SMALL_VALUE_BYTES_MAX;
+use a3_types::limits::{HUGE_VALUE_BYTES_MIN, SMALL_VALUE_BYTES_MAX};
 use futures_util::FutureExt;
 use parking_lot::{Condvar, Mutex};
 use rusqlite::Connection;
@@ -76,6 +79,10 @@ impl MutationJob {
         matches!(self.mutation, Mutation::Topology(_))
     }
 
+    fn is_clock_reservation(&self) -> bool {
+        matches!(self.mutation, Mutation::ReserveClock(_))
+    }
+
     /// Whether later mutations may overtake this one. The network can delay a delete just as well.
     fn may_be_deferred(&self) -> bool {
         let is_delete =
@@ -98,6 +105,7 @@ pub(crate) type WriterTask = Box<dyn FnOnce() + Send>;
 
 #[derive(Default)]
 struct WriteBacklog {
+    clock_reservations: VecDeque<MutationJob>,
     jobs: VecDeque<MutationJob>,
     low_priority_jobs: VecDeque<MutationJob>,
     /// The total content size of `jobs`.
@@ -179,17 +187,18 @@ impl WriteQueue {
         }
     }
 
-    /// Waits for work and takes all of it, except that low-priority mutations are limited to one
-    /// batch. Returns `None` once the queue is closed and empty.
+    fn take_clock_reservations(&self) -> VecDeque<MutationJob> {
+        std::mem::take(&mut self.backlog.lock().clock_reservations)
+    }
+
+    /// Waits for work and takes all of it, except for clock reservations and all but one batch of
+    /// low-priority mutations. Returns `None` once the queue is closed and empty.
     fn wait_for_work(
         &self,
         last_foreground_at: &mut Option<Instant>,
     ) -> Option<(Vec<WriterTask>, VecDeque<MutationJob>)> {
         let mut backlog = self.backlog.lock();
-        while backlog.jobs.is_empty()
-            && backlog.low_priority_jobs.is_empty()
-            && backlog.tasks.is_empty()
-        {
+        while backlog.is_empty() {
             if backlog.is_closing {
                 return None;
             }
@@ -229,6 +238,13 @@ pub(crate) fn submit_mutation(
 }
 
 impl WriteBacklog {
+    fn is_empty(&self) -> bool {
+        self.clock_reservations.is_empty()
+            && self.jobs.is_empty()
+            && self.low_priority_jobs.is_empty()
+            && self.tasks.is_empty()
+    }
+
     fn bytes(&self) -> usize {
         self.foreground_bytes + self.low_priority_bytes
     }
@@ -239,6 +255,11 @@ impl WriteBacklog {
     }
 
     fn add(&mut self, job: MutationJob) {
+        if job.is_clock_reservation() {
+            self.clock_reservations.push_back(job);
+            return;
+        }
+
         let bytes = job.queued_bytes();
         if self.is_nearly_empty() {
             self.first_job_bytes = bytes;
@@ -358,7 +379,13 @@ impl WriterThread {
             }
 
             self.enforce_disk_limits(&mut jobs, &mut allowance);
+            if jobs.is_empty() {
+                jobs = self.queue.take_clock_reservations();
+            }
+
             while !jobs.is_empty() {
+                self.expedite_clock_reservations(&mut jobs);
+
                 let mut mark = None;
                 if last_mark_at.is_none_or(|at| at.elapsed() >= DISK_MARK_INTERVAL) {
                     last_mark_at = Some(Instant::now());
@@ -428,6 +455,20 @@ impl WriterThread {
             } else {
                 job.reply_to.reject(Refusal::DiskFull, &StoreError::DiskFull);
             }
+        }
+    }
+
+    /// Puts the waiting clock reservations ahead of `jobs`. They get a transaction of their own if
+    /// there is a huge value, because they could run out while it is being written.
+    fn expedite_clock_reservations(&mut self, jobs: &mut VecDeque<MutationJob>) {
+        let mut reservations = self.queue.take_clock_reservations();
+        let is_huge = |job: &MutationJob| job.mutation.content_bytes() >= HUGE_VALUE_BYTES_MIN;
+        if !reservations.is_empty() && jobs.iter().any(is_huge) {
+            self.commit_next_batch(&mut reservations, None);
+        }
+
+        for reservation in reservations.into_iter().rev() {
+            jobs.push_front(reservation);
         }
     }
 
@@ -734,8 +775,7 @@ mod tests {
     #[test]
     fn new_topology_waits_for_all_earlier_writes() {
         let queue = WriteQueue::new(WAITING_BYTES_MAX);
-        let other = MutationJob { mutation: Mutation::ReserveClock(Hlc(1)), ..job(0, false).0 };
-        queue.push([job(5, true).0, other].into_iter());
+        queue.push([job(5, true).0, job(0, false).0].into_iter());
         assert_eq!(queued_bytes(&queue), [0, 5]);
 
         let newer = MutationJob { mutation: Mutation::Topology(topology(1)), ..job(0, false).0 };

@@ -233,7 +233,7 @@ fn two_contents_of_one_version_converge() {
     assert!(matches!(reply, ReplicaReply::Superseded { by } if by.checksum == checksum));
 }
 
-fn engine(dir: &Path) -> Engine {
+pub(super) fn engine(dir: &Path) -> Engine {
     Engine::open(&dir.join("a3.db"), NodeNum(1), SyncMode::Full, 1 << 30).unwrap()
 }
 

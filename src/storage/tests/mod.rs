@@ -22,6 +22,7 @@ mod suspect_slots;
 pub(crate) mod system;
 mod transfer;
 mod tree;
+mod write_order;
 
 use std::collections::BTreeMap;
 use std::path::Path;
