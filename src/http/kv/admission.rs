@@ -11,7 +11,6 @@ use std::time::Duration;
 use a3_node::kv::batch::CONCURRENT_KEYS;
 use a3_types::Level;
 use a3_types::limits::{SMALL_VALUE_BYTES_MAX, transfer_time};
-use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
 use super::timeout::extend;
@@ -31,9 +30,6 @@ pub(in crate::http) struct AdmissionControl {
     write_bytes_limit: Arc<SharedLimit>,
     /// How long a large batch may keep its bytes reserved.
     batch_hold_time: Duration,
-    /// Until when a disk may still be busy with a large write. A write ends once a quorum has it,
-    /// and the remaining replicas may take much longer.
-    disks_busy_until: Mutex<Instant>,
 }
 
 /// Permission to run one operation. Dropping it frees the capacity.
@@ -67,7 +63,6 @@ impl AdmissionControl {
             batch_operation_limit: SharedLimit::new(options.memory.operations),
             write_bytes_limit: SharedLimit::new(options.memory.writing_bytes),
             batch_hold_time: options.request_timeout + transfer_time(extra_bytes),
-            disks_busy_until: Mutex::new(Instant::now()),
         }
     }
 
@@ -92,7 +87,6 @@ impl AdmissionControl {
             .reserve(client, bytes, deadline)
             .await
             .ok_or_else(no_permit_problem)?;
-        self.announce_write(bytes);
         let default_timeout = self.extend_for_backlog(default_timeout);
         if timeout.is_none() {
             deadline = Instant::now() + default_timeout;
@@ -137,19 +131,20 @@ impl AdmissionControl {
         Ok(Permit { deadline, _operations: Some(share), byte_reservation: large_write })
     }
 
-    /// Notes that a write is starting. If it is large, other writes may have to wait for it.
-    pub(in crate::http) fn announce_write(&self, bytes: usize) {
-        if bytes > SMALL_VALUE_BYTES_MAX {
-            let mut busy_until = self.disks_busy_until.lock();
-            *busy_until = (Instant::now() + transfer_time(bytes)).max(*busy_until);
-        }
+    /// Counts a write that needs no permit among those in progress, if it is large. Other writes
+    /// may have to wait for it.
+    pub(in crate::http) fn announce_write(
+        &self,
+        client: &Requester,
+        bytes: usize,
+    ) -> Option<Share> {
+        (bytes > SMALL_VALUE_BYTES_MAX).then(|| self.write_bytes_limit.force_take(client, bytes))
     }
 
-    /// Extends a write's timeout, because the disks may first have to finish the large writes.
+    /// Extends a write's timeout, because the disks may first have to finish all the large writes
+    /// that are in progress.
     fn extend_for_backlog(&self, timeout: Duration) -> Duration {
-        let in_progress = transfer_time(self.write_bytes_limit.used());
-        let busy_until = *self.disks_busy_until.lock();
-        extend(timeout, in_progress.max(busy_until.saturating_duration_since(Instant::now())))
+        extend(timeout, transfer_time(self.write_bytes_limit.used()))
     }
 
     /// Waits for the permit of a read or a small write. Time spent waiting counts toward the
@@ -179,21 +174,4 @@ impl AdmissionControl {
 
 pub(super) fn no_permit_problem() -> Problem {
     Problem::new(Code::Overloaded, "the request waited too long in the queue; try again later")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn timeouts_stay_extended_while_a_replica_may_be_storing_a_large_write() {
-        let admission = AdmissionControl::new(&Options::default());
-        let second = Duration::from_secs(1);
-        admission.announce_write(16_000_000);
-
-        for expected_seconds in [3, 2, 1, 1] {
-            assert_eq!(admission.extend_for_backlog(second), second * expected_seconds);
-            tokio::time::sleep(second).await;
-        }
-    }
 }

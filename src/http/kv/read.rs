@@ -142,7 +142,8 @@ async fn long_poll(
     let _permit = WatchPermit::new("long_poll", share);
 
     let now = Instant::now();
-    let timeout = timeout.unwrap_or_else(|| default_timeout(api, Scope::read(&get.key, get.level)));
+    let scope = Scope::Read { key: &get.key, level: get.level };
+    let timeout = timeout.unwrap_or_else(|| default_timeout(api, scope));
     let get = Get { deadline: now + timeout, ..get };
     let is_change = |found: &ReadResult| conditions.ends_long_poll(found);
 
@@ -174,7 +175,7 @@ async fn read_with_permit(
     get: Get,
     timeout: Option<Duration>,
 ) -> Result<ReadResult, Problem> {
-    let default = default_timeout(api, Scope::read(&get.key, get.level));
+    let default = default_timeout(api, Scope::Read { key: &get.key, level: get.level });
     let permit = api.admission.admit_small_request(client, timeout, default).await?;
 
     let extended_deadline = get.deadline;

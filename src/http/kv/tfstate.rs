@@ -284,7 +284,7 @@ impl<'a> TerraformState<'a> {
         content: NewContent,
     ) -> Result<Option<Receipt>, Problem> {
         let edit = Edit::Write(content);
-        let scope = Scope::Key { key, level: Level::Linearizable, written_bytes: edit.size() };
+        let scope = Scope::Write { key, level: Level::Linearizable, bytes: edit.size() };
         let default = default_timeout(self.api, scope);
         let admission = &self.api.admission;
         let permit = admission

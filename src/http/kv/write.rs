@@ -108,7 +108,7 @@ impl WriteRequest<'_> {
     fn scope(&self, requested_level: Level) -> Scope<'_> {
         let is_plain = matches!(self.edit, Edit::Write(_)) && self.conditions.is_empty();
         let level = if is_plain { requested_level } else { Level::Linearizable };
-        Scope::Key { key: &self.key, level, written_bytes: self.edit.size() }
+        Scope::Write { key: &self.key, level, bytes: self.edit.size() }
     }
 
     /// Applies the default TTL, and decides whether the write has to go through Paxos.
@@ -160,7 +160,7 @@ async fn include_current_value(
     if current.record.is_none()
         && let Some(version) = current.version
     {
-        let timeout = default_timeout(api, Scope::read(key, Level::Quorum));
+        let timeout = default_timeout(api, Scope::Read { key, level: Level::Quorum });
         let found = look_up(api, client, key, Level::Quorum, Some(timeout)).await;
         let was_omitted = |record: &Record| {
             record.version == version && record.content_bytes() > SMALL_VALUE_BYTES_MAX

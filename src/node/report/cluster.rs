@@ -232,11 +232,6 @@ impl Node {
         self.self_report.state()
     }
 
-    /// Whether a topology change is moving slots between members.
-    pub fn is_moving_slots(&self) -> bool {
-        self.parts.routing.topology().is_some_and(|topology| topology.moving.is_some())
-    }
-
     /// Whether the node is shutting down, for whatever reason.
     pub fn is_stopping(&self) -> bool {
         self.self_report.is_stopping()
