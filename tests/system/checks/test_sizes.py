@@ -9,6 +9,7 @@ import dataclasses
 import json
 import pathlib
 import random
+import signal
 import threading
 import time
 import urllib.request
@@ -272,6 +273,23 @@ def test_tour(corner: Corner, tmp_path: pathlib.Path) -> None:
         tour.change_topology("join", tour.join)
         tour.change_topology("leave", tour.leave)
         tour.expire()
+
+
+@pytest.mark.gate
+@pytest.mark.default_timeout
+def test_busy_replica() -> None:
+    """A small write waits for a replica as long as the largest value of another prefix may occupy it."""
+    with Cluster(count=2, rf=2, PREFIX_BYTES_MAX=f"{PREFIX}=64MiB") as cluster:
+        coordinator, replica = cluster.nodes
+        check(coordinator.put("small", b"before").ok, "a write succeeds before the stall")
+
+        replica.send(signal.SIGSTOP)
+        stall = threading.Timer(2, replica.send, [signal.SIGCONT])
+        stall.start()
+        answer = coordinator.put("small", b"during")
+        stall.join()
+
+        check(answer.ok, f"a write outlasts a stall of 2 s: {answer}")
 
 
 def test_previous_release(tmp_path: pathlib.Path) -> None:
