@@ -37,15 +37,24 @@ pub(in crate::http) fn default_timeout(api: &ApiState, scope: Scope<'_>) -> Dura
             extend(local_timeout, api.node.request_allowance(key, level, 0))
         }
         Scope::Write { key, level, bytes } => {
-            // A replica commits one transaction at a time. The one before ours may store or free a
-            // value of any prefix, whether for a client, a repair, a transfer or an expiry.
-            let local_timeout = local_timeout(api, api.body_budget.largest_value_bytes());
+            let local_timeout = local_timeout(api, awaited_value_bytes(api, key, level));
             extend(local_timeout, api.node.request_allowance(key, level, bytes))
         }
         Scope::Lookup => extend(api.request_timeout, api.node.site_allowance()),
         Scope::Batch => {
             (api.request_timeout * BATCH_MULTIPLIER + api.node.site_allowance()).min(TIMEOUT_MAX)
         }
+    }
+}
+
+/// Returns the size of the largest value that a write waits for. A replica commits one transaction
+/// at a time, and the one before may store or free a value of any prefix.
+fn awaited_value_bytes(api: &ApiState, key: &Key, level: Level) -> usize {
+    match level {
+        // This write may have to wait out its timeout if just one node hangs, and it continues
+        // after its client has given up. Other prefixes must not prolong that.
+        Level::Linearizable => api.body_budget.limit_for(key),
+        _ => api.body_budget.largest_value_bytes(),
     }
 }
 

@@ -278,7 +278,7 @@ def test_tour(corner: Corner, tmp_path: pathlib.Path) -> None:
 @pytest.mark.gate
 @pytest.mark.default_timeout
 def test_busy_replica() -> None:
-    """A small write waits for a replica as long as the largest value of another prefix may occupy it."""
+    """A plain write waits for a replica as long as a value of another prefix may occupy it. A linearizable write does not."""
     with Cluster(count=2, rf=2, PREFIX_BYTES_MAX=f"{PREFIX}=64MiB") as cluster:
         coordinator, replica = cluster.nodes
         check(coordinator.put("small", b"before").ok, "a write succeeds before the stall")
@@ -289,7 +289,16 @@ def test_busy_replica() -> None:
         answer = coordinator.put("small", b"during")
         stall.join()
 
-        check(answer.ok, f"a write outlasts a stall of 2 s: {answer}")
+        check(answer.ok, f"a plain write outlasts a stall of 2 s: {answer}")
+
+        cluster.settle(PATIENCE)
+        replica.send(signal.SIGSTOP)
+        stall = threading.Timer(6, replica.send, [signal.SIGCONT])
+        stall.start()
+        answer = coordinator.ask("PUT", path_of("other", consistency="linearizable"), b"during")
+        stall.join()
+
+        check(answer.status in (503, 504), f"a linearizable write gives up during a stall of 6 s: {answer}")
 
 
 def test_previous_release(tmp_path: pathlib.Path) -> None:
