@@ -205,7 +205,9 @@ def test_large_value(tools: Tools, rf: int) -> None:
             key = key_proposed_by_n3(cluster, tool)
             with sites.at(node.num), tools.connect(tool, [node], node.num) as call:
                 call("put", key, value)
-            check(node.get(key, timeout="9s").body.decode() == value, f"{tool} has stored the value through {node.name}")
+            # A quorum read may be stale here, because a fallback stands in for a replica that is still sending the value.
+            answer = node.get(key, consistency="all", timeout="9s")
+            check(answer.body.decode() == value, f"{tool} has stored the value through {node.name} (status {answer.status})")
 
 
 def test_default_timeout(rf: int) -> None:
@@ -330,6 +332,8 @@ def write_during_fault(tools: Tools, sites: Sites, cluster: Cluster, victim: Nod
     return writers
 
 
+# The clients keep their default timeouts, which leave no time to spare for a busy machine.
+@pytest.mark.alone
 @pytest.mark.parametrize("fault", ["killed", "frozen", "cut"])
 def test_failover(tools: Tools, fault: str, rf: int) -> None:
     """Whichever site is lost, no write that is safe to retry fails at the other two, and every count stays exact."""

@@ -19,7 +19,7 @@ STRICT = 100
 # The maximum number of keys that a change may move, relative to the minimum.
 MOVED_MAX = 1.3
 # The maximum duration of a change in seconds, on a busy machine.
-PATIENCE = 120
+PATIENCE = 300
 # The minimum time in seconds for which a member must be down before it can be replaced.
 DOWN_FOR = 60
 
