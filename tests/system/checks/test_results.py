@@ -11,9 +11,11 @@ from cluster import Cluster, Node, aim, check, free_ports, program, run, wait_un
 from release import Release
 
 ROWS = "WITH RECURSIVE n(i) AS (SELECT 0 UNION ALL SELECT i + 1 FROM n LIMIT :count)"
+# A real result may expire in the same millisecond, so the fillers start behind the last one.
+FIRST_POSITION = "max(:until << 16, (SELECT ifnull(max(position), 0) + 1 FROM result_log))"
 # Ten minutes at 2,000 writes per second, and then almost as many as a node accepts.
 FILLERS = {
-    1_200_000: "INSERT INTO result_log SELECT (:until << 16) + i, i % 256, randomblob(16), zeroblob(65), 0 FROM n",
+    1_200_000: f"INSERT INTO result_log SELECT {FIRST_POSITION} + i, i % 256, randomblob(16), zeroblob(65), 0 FROM n",
     8_700_000: "INSERT INTO results SELECT i * 256 / :count, CAST(printf('%016d', i) AS BLOB), :until, zeroblob(65), 0 FROM n",
 }
 
