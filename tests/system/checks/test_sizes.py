@@ -278,7 +278,7 @@ def test_tour(corner: Corner, tmp_path: pathlib.Path) -> None:
 @pytest.mark.gate
 @pytest.mark.default_timeout
 def test_busy_replica() -> None:
-    """A plain write waits for a replica as long as a value of another prefix may occupy it. A linearizable write does not."""
+    """A quorum write waits for a replica as long as a value of another prefix may occupy it. A linearizable write does not."""
     with Cluster(count=2, rf=2, PREFIX_BYTES_MAX=f"{PREFIX}=64MiB") as cluster:
         coordinator, replica = cluster.nodes
         check(coordinator.put("small", b"before").ok, "a write succeeds before the stall")
