@@ -160,6 +160,27 @@ fn two_nodes_go_on_without_an_error() {
     check_scenarios(32);
 }
 
+/// Few random scenarios have timeouts as tight as these.
+#[tokio::test(start_paused = true)]
+async fn two_nodes_go_on_without_an_error_after_a_stall_at_short_distances() {
+    let [n1, n2, n3] = NODES;
+    let on_one_machine = Scenario {
+        round_trips_ms: [0, 0, 0],
+        workload: Workload::KeyedIncrements,
+        slow_replies: SLOW_REPLIES_MAX,
+        outages: NODES.map(|node| (node, Loss::CutOff)),
+    };
+    let between_cities = Scenario {
+        round_trips_ms: [55, 55, 7],
+        workload: Workload::KeyedIncrements,
+        slow_replies: 19,
+        outages: [(n1, Loss::Killed), (n2, Loss::Frozen), (n3, Loss::CutOff)],
+    };
+
+    on_one_machine.run().await;
+    between_cities.run().await;
+}
+
 #[test]
 #[ignore = "long: .ci/run --all runs it"]
 fn two_nodes_go_on_without_an_error_in_many_scenarios() {
