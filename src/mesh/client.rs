@@ -44,12 +44,14 @@ impl MeshPeers {
         entropy: Arc<dyn Entropy>,
         options: Options,
     ) -> Arc<Self> {
+        let read_values = Arc::clone(&options.read_values);
+        let reassembler = Reassembler::for_replies(options.arriving_bytes_max, read_values);
         let shared = Arc::new(MeshContext {
             me,
             handler: SetOnce::new(),
             spawn,
             entropy,
-            reassembler: Reassembler::new(options.arriving_bytes_max),
+            reassembler,
             options,
             metrics: Metrics::default(),
         });

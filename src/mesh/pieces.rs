@@ -8,6 +8,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use a3_ports::{Reservation, ValuePool};
 use a3_types::limits::{HUGE_VALUE_BYTES_MIN, VALUE_BYTES_CEILING};
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream, Stream, StreamExt};
@@ -104,12 +105,29 @@ pub(super) fn split_into_pieces<M: SplittableMessage>(
 pub(super) struct Reassembler {
     byte_permits: Semaphore,
     bytes_max: u32,
+    /// The values in replies also count against the memory for reads, where they end up.
+    read_values: Option<Arc<ValuePool>>,
+}
+
+/// The memory for the values of one message. It is released on drop.
+struct MessageMemory<'a> {
+    _permit: Option<SemaphorePermit<'a>>,
+    _reservation: Option<Reservation>,
 }
 
 impl Reassembler {
-    pub(super) fn new(bytes_max: usize) -> Arc<Self> {
+    pub(super) fn for_requests(bytes_max: usize) -> Arc<Self> {
+        Self::new(bytes_max, None)
+    }
+
+    pub(super) fn for_replies(bytes_max: usize, read_values: Arc<ValuePool>) -> Arc<Self> {
+        Self::new(bytes_max, Some(read_values))
+    }
+
+    fn new(bytes_max: usize, read_values: Option<Arc<ValuePool>>) -> Arc<Self> {
         let bytes_max = u32::try_from(bytes_max).unwrap_or(u32::MAX);
-        Arc::new(Self { byte_permits: Semaphore::new(bytes_max as usize), bytes_max })
+        let byte_permits = Semaphore::new(bytes_max as usize);
+        Arc::new(Self { byte_permits, bytes_max, read_values })
     }
 
     /// Turns a stream that may contain pieces into a stream of complete messages.
@@ -131,17 +149,17 @@ impl Reassembler {
     ) -> Result<Option<M>, Status> {
         let mut values: Vec<(u32, Vec<u8>)> = Vec::new();
         let mut missing_bytes = 0;
-        let mut permit: Option<SemaphorePermit<'_>> = None;
+        let mut memory = None;
 
         loop {
             // If the sender stalls, release its share of the memory budget, but keep waiting for
             // the next piece.
             let mut next = None;
-            if permit.is_some() {
+            if memory.is_some() {
                 next = timeout(STALL_TIMEOUT, incoming.next()).await.ok();
             }
             if next.is_none() {
-                permit = None;
+                memory = None;
                 next = Some(incoming.next().await);
             }
 
@@ -157,10 +175,8 @@ impl Reassembler {
                 if missing_bytes > VALUE_BYTES_CEILING || values.len() == SPLIT_VALUES_MAX {
                     return Err(invalid_pieces());
                 }
-                if permit.is_none() {
-                    // The semaphore is never closed.
-                    permit =
-                        self.byte_permits.acquire_many(value_bytes.min(self.bytes_max)).await.ok();
+                if memory.is_none() {
+                    memory = Some(self.wait_for_memory(value_bytes).await);
                 }
                 values.push((record, Vec::with_capacity(missing_bytes)));
             }
@@ -169,6 +185,17 @@ impl Reassembler {
             let (_, value) = values.last_mut().ok_or_else(invalid_pieces)?;
             value.extend_from_slice(&bytes);
         }
+    }
+
+    async fn wait_for_memory(&self, value_bytes: u32) -> MessageMemory<'_> {
+        // The semaphore is never closed.
+        let permit = self.byte_permits.acquire_many(value_bytes.min(self.bytes_max)).await.ok();
+
+        let reservation = match &self.read_values {
+            Some(pool) => Some(pool.reserve_for_arrival(value_bytes as usize).await),
+            None => None,
+        };
+        MessageMemory { _permit: permit, _reservation: reservation }
     }
 }
 
@@ -213,13 +240,13 @@ mod tests {
     async fn huge_value_is_divided_only_for_a_peer_that_reads_pieces() {
         for (reads_pieces, count) in [(true, 6), (false, 1)] {
             assert_eq!(split_into_pieces(huge(), reads_pieces).count().await, count);
-            let mut joined =
-                Reassembler::new(1).reassemble(split_into_pieces(huge(), reads_pieces).map(Ok));
+            let mut joined = Reassembler::for_requests(1)
+                .reassemble(split_into_pieces(huge(), reads_pieces).map(Ok));
             assert!(joined.next().await.unwrap().unwrap() == huge());
         }
 
-        let mut incomplete =
-            Reassembler::new(1).reassemble(split_into_pieces(huge(), true).skip(1).map(Ok));
+        let mut incomplete = Reassembler::for_requests(1)
+            .reassemble(split_into_pieces(huge(), true).skip(1).map(Ok));
         assert!(incomplete.next().await.unwrap().is_err());
     }
 
@@ -230,13 +257,28 @@ mod tests {
         assert_eq!(split_into_pieces(twice.clone(), true).count().await, 7);
 
         let mut joined =
-            Reassembler::new(1).reassemble(split_into_pieces(twice.clone(), true).map(Ok));
+            Reassembler::for_requests(1).reassemble(split_into_pieces(twice.clone(), true).map(Ok));
         assert!(joined.next().await.unwrap().unwrap() == twice);
     }
 
     #[tokio::test(start_paused = true)]
+    async fn arriving_reply_counts_against_the_memory_for_reads_until_it_stalls() {
+        let read_values = ValuePool::new(2 * HUGE_VALUE_BYTES_MIN);
+        let _load = read_values.reserve(HUGE_VALUE_BYTES_MIN);
+        let first_piece = split_into_pieces(huge(), true).take(1).chain(stream::pending());
+        let mut arriving =
+            Reassembler::for_replies(1, Arc::clone(&read_values)).reassemble(first_piece.map(Ok));
+
+        assert!(arriving.next().now_or_never().is_none());
+        assert!(read_values.reserve(HUGE_VALUE_BYTES_MIN).is_none());
+
+        assert!(timeout(2 * STALL_TIMEOUT, arriving.next()).await.is_err());
+        assert!(read_values.reserve(HUGE_VALUE_BYTES_MIN).is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn reassembly_waits_for_capacity_until_the_earlier_value_stalls() {
-        let limit = Reassembler::new(1);
+        let limit = Reassembler::for_requests(1);
         let mut first = limit
             .reassemble(split_into_pieces(huge(), true).take(1).chain(stream::pending()).map(Ok));
         let mut second = limit.reassemble(split_into_pieces(huge(), true).map(Ok));

@@ -44,7 +44,7 @@ pub async fn serve(
     let mesh = MeshService {
         handler,
         links: Arc::default(),
-        reassembler: Reassembler::new(options.arriving_bytes_max),
+        reassembler: Reassembler::for_requests(options.arriving_bytes_max),
         buffer_limits: BufferLimits {
             in_flight_max: options.requests_in_flight_max,
             bytes_max: options.bytes_in_flight_max,

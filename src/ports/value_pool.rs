@@ -4,27 +4,52 @@
 //! here. If the budget is exhausted, the reply becomes [`Refusal::Overloaded`] and the coordinator
 //! waits. Identical values share one buffer, so a value returned by several replicas is only
 //! counted once.
+//!
+//! A value can only be compared with the others once it is in memory. Until then, it needs room of
+//! its own: while it is *loading* from the disk, or *arriving* from a peer.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
-use a3_types::limits::SMALL_VALUE_BYTES_MAX;
+use a3_types::limits::{HUGE_VALUE_BYTES_MIN, SMALL_VALUE_BYTES_MAX};
 use a3_types::{Content, Record, Refusal, ReplicaReply};
 use bytes::Bytes;
 use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
+
+/// How long an arriving value waits for loads to finish. A stalled disk must not block the peers'
+/// replies, which the node then depends on.
+const ARRIVAL_WAIT_MAX: Duration = Duration::from_millis(500);
+const ARRIVAL_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
 #[derive(Debug)]
 pub struct ValuePool {
     bytes_max: usize,
-    bytes: AtomicUsize,
+    usage: Mutex<Usage>,
     values_by_checksum: Mutex<BTreeMap<u64, Weak<PooledValue>>>,
+}
+
+/// The number of reserved bytes in each [`Stage`].
+#[derive(Debug, Default)]
+struct Usage {
+    loading: usize,
+    arriving: usize,
+    held: usize,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Stage {
+    Loading,
+    Arriving,
+    Held,
 }
 
 /// Reserved memory, which is released on drop.
 #[derive(Debug)]
 pub struct Reservation {
     pool: Arc<ValuePool>,
+    stage: Stage,
     bytes: usize,
 }
 
@@ -39,18 +64,34 @@ struct SharedValue(Arc<PooledValue>);
 
 impl ValuePool {
     pub fn new(bytes_max: usize) -> Arc<Self> {
-        Arc::new(Self {
-            bytes_max,
-            bytes: AtomicUsize::new(0),
-            values_by_checksum: Mutex::default(),
+        Arc::new(Self { bytes_max, usage: Mutex::default(), values_by_checksum: Mutex::default() })
+    }
+
+    /// Reserves memory for loading a value. This succeeds if it fits, or if no other value is
+    /// loading or held.
+    pub fn reserve(self: &Arc<Self>, bytes: usize) -> Option<Reservation> {
+        self.reserve_if(Stage::Loading, bytes, |usage| self.can_load(usage, bytes))
+    }
+
+    /// Like [`Self::reserve`], but fails if more than a third of the budget is in use. Background
+    /// work then leaves enough room for a client to read a value of the same size.
+    pub fn reserve_for_background(self: &Arc<Self>, bytes: usize) -> Option<Reservation> {
+        self.reserve_if(Stage::Loading, bytes, |usage| {
+            usage.total() <= self.bytes_max / 3 && self.can_load(usage, bytes)
         })
     }
 
-    /// Reserves memory for a value. This succeeds if it fits, or if nothing else is reserved.
-    pub fn reserve(self: &Arc<Self>, bytes: usize) -> Option<Reservation> {
-        let add = |used| (used == 0 || used + bytes <= self.bytes_max).then_some(used + bytes);
-        self.bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).ok()?;
-        Some(Reservation { pool: Arc::clone(self), bytes })
+    /// Reserves memory for receiving a huge value. This never fails, because the value may turn out
+    /// to be one that the pool already holds. If it does not fit, it first waits for the values
+    /// that are loading, which often turn out to be duplicates too.
+    pub async fn reserve_for_arrival(self: &Arc<Self>, bytes: usize) -> Reservation {
+        let reservation = self.add(&mut self.usage.lock(), Stage::Arriving, bytes);
+
+        let deadline = Instant::now() + ARRIVAL_WAIT_MAX;
+        while self.is_overfull_while_loading() && Instant::now() < deadline {
+            sleep(ARRIVAL_CHECK_INTERVAL).await;
+        }
+        reservation
     }
 
     /// Charges a reply's large values to the memory budget until they are dropped. If they do not
@@ -69,40 +110,95 @@ impl ValuePool {
         for Record { content, checksum, .. } in records.into_iter().flatten() {
             let Content::Value { bytes, .. } = content else { continue };
             if bytes.len() > SMALL_VALUE_BYTES_MAX {
-                let Some(held) = self.share_or_reserve(bytes, *checksum, is_admitted) else {
+                if !self.share_or_hold(bytes, *checksum, is_admitted) {
                     return ReplicaReply::Refused(Refusal::Overloaded);
-                };
-                *bytes = Bytes::from_owner(SharedValue(held));
+                }
                 is_admitted = true;
             }
         }
         reply
     }
 
-    /// Shares the buffer of an identical value if there is one, and reserves memory otherwise.
-    /// `is_admitted` means that another value in the same reply has already been accepted. The
-    /// memory limit is then ignored, so that a reply with two large values is not rejected forever.
-    fn share_or_reserve(
+    /// Makes `bytes` share the buffer of an identical value if there is one, and reserves memory
+    /// otherwise. Returns false if the value does not fit.
+    ///
+    /// `is_admitted` means that the limit has already been checked, for this value or for another
+    /// one in the same reply. A reply with two large values could otherwise be rejected forever.
+    fn share_or_hold(
         self: &Arc<Self>,
-        bytes: &Bytes,
+        bytes: &mut Bytes,
         checksum: u64,
         is_admitted: bool,
-    ) -> Option<Arc<PooledValue>> {
+    ) -> bool {
         let known = self.values_by_checksum.lock().get(&checksum).and_then(Weak::upgrade);
-        if let Some(known) = known.filter(|known| known.bytes == bytes) {
-            return Some(known);
+        if let Some(known) = known.filter(|known| known.bytes == *bytes) {
+            *bytes = Bytes::from_owner(SharedValue(known));
+            return true;
         }
 
-        let reservation = if is_admitted {
-            self.bytes.fetch_add(bytes.len(), Ordering::Relaxed);
-            Reservation { pool: Arc::clone(self), bytes: bytes.len() }
-        } else {
-            self.reserve(bytes.len())?
-        };
+        let length = bytes.len();
+        let fits = |usage: &Usage| is_admitted || self.has_room(usage, length);
+        let Some(reservation) = self.reserve_if(Stage::Held, length, fits) else { return false };
 
         let held = Arc::new(PooledValue { bytes: bytes.clone(), checksum, reservation });
         self.values_by_checksum.lock().insert(checksum, Arc::downgrade(&held));
-        Some(held)
+        *bytes = Bytes::from_owner(SharedValue(held));
+        true
+    }
+
+    /// Loads make way for arriving values. A transfer from a distant peer can take many seconds,
+    /// so an eighth of the budget stays available to values that are not huge.
+    fn can_load(&self, usage: &Usage, bytes: usize) -> bool {
+        let spared_bytes = if bytes < HUGE_VALUE_BYTES_MIN { self.bytes_max / 8 } else { 0 };
+        self.has_room(usage, bytes + usage.arriving.saturating_sub(spared_bytes))
+    }
+
+    fn has_room(&self, usage: &Usage, bytes: usize) -> bool {
+        let used_bytes = usage.loading + usage.held;
+        used_bytes == 0 || used_bytes + bytes <= self.bytes_max
+    }
+
+    fn is_overfull_while_loading(&self) -> bool {
+        let usage = self.usage.lock();
+        usage.total() > self.bytes_max && usage.loading >= HUGE_VALUE_BYTES_MIN
+    }
+
+    fn reserve_if(
+        self: &Arc<Self>,
+        stage: Stage,
+        bytes: usize,
+        is_allowed: impl FnOnce(&Usage) -> bool,
+    ) -> Option<Reservation> {
+        let mut usage = self.usage.lock();
+        is_allowed(&usage).then(|| self.add(&mut usage, stage, bytes))
+    }
+
+    fn add(self: &Arc<Self>, usage: &mut Usage, stage: Stage, bytes: usize) -> Reservation {
+        *usage.bytes_in(stage) += bytes;
+        Reservation { pool: Arc::clone(self), stage, bytes }
+    }
+}
+
+impl Reservation {
+    /// Keeps the value that was loaded with this reservation charged until the value is dropped.
+    pub fn attach_to(self, record: &mut Record) {
+        if let Content::Value { bytes, .. } = &mut record.content {
+            self.pool.share_or_hold(bytes, record.checksum, true);
+        }
+    }
+}
+
+impl Usage {
+    fn total(&self) -> usize {
+        self.loading + self.arriving + self.held
+    }
+
+    fn bytes_in(&mut self, stage: Stage) -> &mut usize {
+        match stage {
+            Stage::Loading => &mut self.loading,
+            Stage::Arriving => &mut self.arriving,
+            Stage::Held => &mut self.held,
+        }
     }
 }
 
@@ -120,7 +216,7 @@ impl Drop for PooledValue {
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        self.pool.bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+        *self.pool.usage.lock().bytes_in(self.stage) -= self.bytes;
     }
 }
 
@@ -155,5 +251,68 @@ mod tests {
         drop(first);
         assert!(passes(2, large));
         assert!(values.values_by_checksum.lock().is_empty());
+    }
+
+    const MIB: usize = 1024 * 1024;
+
+    #[tokio::test(start_paused = true)]
+    async fn arriving_value_takes_the_room_of_a_huge_load_but_not_of_all_smaller_ones() {
+        let values = ValuePool::new(16 * MIB);
+        let _held = values.reserve_for_reply(reply(1, 8 * MIB));
+
+        let arrival = values.reserve_for_arrival(8 * MIB).await;
+        assert!(values.reserve(2 * MIB).is_none());
+        let smaller = Vec::from_iter(std::iter::from_fn(|| values.reserve(MIB)));
+        assert_eq!(smaller.len(), 2);
+
+        drop((arrival, smaller));
+        assert!(values.reserve(8 * MIB).is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn arriving_value_never_locks_out_the_only_load() {
+        let values = ValuePool::new(MIB);
+        let _arrival = values.reserve_for_arrival(8 * MIB).await;
+
+        assert!(values.reserve(8 * MIB).is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn arriving_value_waits_only_for_loads_that_leave_no_room() {
+        let short = ARRIVAL_WAIT_MAX / 2;
+        let stalled = Duration::from_secs(3600);
+
+        for (load_mib, load_time, expected_wait) in
+            [(8, short, Duration::ZERO), (16, short, short), (16, stalled, ARRIVAL_WAIT_MAX)]
+        {
+            let values = ValuePool::new(16 * MIB);
+            let load = values.reserve(load_mib * MIB).unwrap();
+            tokio::spawn(async move {
+                sleep(load_time - Duration::from_millis(1)).await;
+                drop(load);
+            });
+
+            let started_at = Instant::now();
+            values.reserve_for_arrival(8 * MIB).await;
+            assert_eq!(started_at.elapsed(), expected_wait, "{load_mib} MiB, {load_time:?}");
+        }
+
+        let values = ValuePool::new(16 * MIB);
+        let _held = values.reserve_for_reply(reply(1, 16 * MIB));
+        let started_at = Instant::now();
+        values.reserve_for_arrival(8 * MIB).await;
+        assert!(started_at.elapsed().is_zero(), "a held value may stay for minutes");
+    }
+
+    #[test]
+    fn background_work_leaves_room_for_a_value_of_the_same_size() {
+        for value_mib in [2, 20, 21, 22, 32] {
+            let values = ValuePool::new(64 * MIB);
+            let reserve = || values.reserve_for_background(value_mib * MIB);
+            let background = Vec::from_iter(std::iter::from_fn(reserve));
+
+            assert!(!background.is_empty(), "{value_mib} MiB");
+            assert!(values.reserve(value_mib * MIB).is_some(), "{value_mib} MiB");
+        }
     }
 }
