@@ -13,24 +13,21 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use a3_ports::{
-    Hint, ReadPart, RecordSummary, Refusal, ReplicaReply, ReplyTo, StoreError, ValuePool,
-};
+use a3_ports::{ReadPart, RecordSummary, Refusal, ReplicaReply, ReplyTo, ValuePool};
 use a3_types::{Hlc, Identity, Key, NodeNum, Record, Slot, TokenSeed};
 use parking_lot::{Condvar, Mutex};
-use rusqlite::{CachedStatement, Connection};
-use smallvec::SmallVec;
+use rusqlite::Connection;
 use tokio::time::Instant;
 
 use super::index::cache::{CommitNumber, RecordCache};
 use super::index::counters::Counters;
-use super::metrics::{Metrics, read_error};
-use super::query::chunks::{PAGE_BYTES_MAX, PageBuilder};
+use super::metrics::Metrics;
+use super::query::chunks::PAGE_BYTES_MAX;
 use super::status::StoreStatus;
 use super::tables::floors::FloorTable;
-use super::tables::hint::{self, LoadedHint};
+use super::tables::hint;
 use super::tables::record::{self, FoundRow};
-use super::tables::row::{self, read_key};
+use super::tables::row;
 use super::tables::slot_walk;
 
 /// The maximum number of reads per snapshot. It is small, so that a burst is spread over all
@@ -310,47 +307,4 @@ fn load_newest(
         }
     }
     Ok(newest)
-}
-
-/// A page of intact hints, and the keys of the damaged hints that were skipped.
-pub(crate) type HintPage = (Vec<Hint>, SmallVec<[(Slot, Key); 1]>);
-
-pub(crate) fn scan_hints(
-    conn: &Connection,
-    metrics: &Metrics,
-    target: NodeNum,
-    after: Option<&(Slot, Key)>,
-    limit: usize,
-) -> Result<HintPage, StoreError> {
-    let damaged = |error| read_error(metrics, error);
-    let mut page = PageBuilder::new(limit);
-    let mut damaged_hints = SmallVec::new();
-
-    let mut select: CachedStatement<'_> = conn.prepare_cached(row::SCAN_HINTS).map_err(damaged)?;
-    let (slot, key) =
-        after.map_or((-1, &[][..]), |(slot, key)| (i64::from(slot.0), key.as_bytes()));
-    let mut rows = select.query(rusqlite::params![target.0, slot, key]).map_err(damaged)?;
-
-    while !page.is_full() {
-        let Some(row) = rows.next().map_err(damaged)? else { break };
-        let slot = row.get(hint::COLUMN_SLOT).map(Slot).ok();
-        let Some((slot, key)) = slot.zip(read_key(row, hint::COLUMN_KEY)) else {
-            metrics.report_damaged_row(slot.unwrap_or(Slot(0)), &"unreadable", &"invalid hint key");
-            continue;
-        };
-
-        let LoadedHint { row, counts_toward_quorum: counted, stored_at_ms: kept_at_ms } =
-            LoadedHint::from_row(conn, row, &key).map_err(damaged)?;
-        match row.intact_row {
-            Some(stored) => {
-                let hint = Hint { target, slot, key, record: stored.record, counted, kept_at_ms };
-                page.add(hint, row.size.bytes);
-            }
-            None => {
-                metrics.report_damaged_row(slot, &key, &"hint checksum mismatch");
-                damaged_hints.push((slot, key));
-            }
-        }
-    }
-    Ok((page.items, damaged_hints))
 }

@@ -78,7 +78,8 @@ pub trait HashTreeStore: Send + Sync {
     fn quarantine_database(&self, what: &str);
 
     /// Returns the records of these keys in the given order, up to about 1 MiB, and how many keys
-    /// were looked up. Damaged and missing records are left out.
+    /// were looked up. Damaged and missing records are left out. Waits until there is memory for a
+    /// huge value.
     fn records(&self, keys: Vec<(Slot, Key)>) -> StoreFuture<RecordPage>;
 
     // Former names, kept for compatibility.

@@ -30,6 +30,9 @@ pub struct HintTotals {
 pub trait HintStore: Send + Sync {
     /// Returns the next page of hints for `target`, sorted by slot and key and starting past
     /// `after`. A page holds at most `limit` hints and about 1 MiB of data.
+    ///
+    /// Waits until there is memory for a huge value, so callers must drop the values of earlier
+    /// pages instead of keeping them until this returns.
     fn hints(
         &self,
         target: NodeNum,

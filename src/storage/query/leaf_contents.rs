@@ -13,6 +13,7 @@ use rusqlite::{Connection, Row, params};
 use crate::index::counters::Counters;
 use crate::metrics::{Metrics, display_key, read_error};
 use crate::query::chunks::{ChunkedScan, PageBuilder};
+use crate::query::repair_loader::RepairLoader;
 use crate::tables::record;
 use crate::tables::register;
 use crate::tables::row::{self, COLUMN_LARGE_VALUE_ID, LoadedRow};
@@ -186,12 +187,14 @@ fn verify(
 }
 
 /// Loads the records for `keys` until a page is full, and returns them with the number of keys that
-/// were looked up. Damaged records are reported and skipped.
+/// were looked up. Damaged records are reported and skipped. Returns `None` if there is no memory
+/// for the first record.
 pub(crate) fn load_records(
     conn: &Connection,
     metrics: &Metrics,
+    loader: &RepairLoader,
     keys: &[(Slot, Key)],
-) -> Result<RecordPage, StoreError> {
+) -> Result<Option<RecordPage>, StoreError> {
     let mut page = PageBuilder::new(usize::MAX);
     let mut looked_up = 0;
     let damaged = |error| read_error(metrics, error);
@@ -201,16 +204,19 @@ pub(crate) fn load_records(
             break;
         }
 
-        looked_up += 1;
-        match record::load(conn, *slot, key).map_err(damaged)? {
-            None => {}
-            Some(LoadedRow { intact_row: Some(intact), size, .. }) => {
-                page.add((key.clone(), intact.record), size.bytes)
-            }
-            Some(LoadedRow { intact_row: None, .. }) => {
-                metrics.report_damaged_row(*slot, key, &"checksum mismatch")
+        if let Some(found) = record::find(conn, *slot, key).map_err(damaged)? {
+            match loader.load(conn, key, found).map_err(damaged)? {
+                Some(LoadedRow { intact_row: Some(intact), size, .. }) => {
+                    page.add((key.clone(), intact.record), size.bytes)
+                }
+                Some(LoadedRow { intact_row: None, .. }) => {
+                    metrics.report_damaged_row(*slot, key, &"checksum mismatch")
+                }
+                None if looked_up == 0 => return Ok(None),
+                None => break,
             }
         }
+        looked_up += 1;
     }
-    Ok((page.items, looked_up))
+    Ok(Some((page.items, looked_up)))
 }

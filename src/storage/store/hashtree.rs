@@ -58,6 +58,8 @@ impl HashTreeStore for SqliteStore {
     }
 
     fn records(&self, keys: Vec<(Slot, Key)>) -> StoreFuture<RecordPage> {
-        self.read_pool.read(move |conn, metrics| leaf_contents::load_records(conn, metrics, &keys))
+        self.read_for_repair(move |conn, metrics, loader| {
+            leaf_contents::load_records(conn, metrics, loader, &keys)
+        })
     }
 }

@@ -6,7 +6,7 @@ use futures_util::FutureExt;
 
 use super::SqliteStore;
 use crate::engine::{Mutation, MutationOutcome};
-use crate::reader;
+use crate::query::hint_page::{HintPage, scan_hints};
 use crate::writer::{ignore_outcome, submit_mutation};
 
 /// Hints are dropped in small transactions, so that other writes can commit in between.
@@ -19,13 +19,13 @@ impl HintStore for SqliteStore {
         after: Option<(Slot, Key)>,
         limit: usize,
     ) -> StoreFuture<Vec<Hint>> {
-        let page = self.read_pool.read(move |conn, metrics| {
-            reader::scan_hints(conn, metrics, target, after.as_ref(), limit)
+        let page = self.read_for_repair(move |conn, metrics, loader| {
+            scan_hints(conn, metrics, loader, target, after.as_ref(), limit)
         });
         let writes = self.write_queue.clone();
 
         async move {
-            let (hints, damaged) = page.await?;
+            let HintPage { hints, damaged } = page.await?;
             if !damaged.is_empty() {
                 // Damaged hints can never be delivered. `ForgetHints` deletes a damaged hint
                 // without comparing versions.

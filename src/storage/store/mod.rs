@@ -6,6 +6,7 @@ mod hints;
 mod node_state;
 mod purge;
 mod records;
+mod repair_reads;
 mod transfer;
 
 use std::fs::File;

@@ -22,17 +22,8 @@ pub(crate) struct LoadedHint {
 }
 
 impl LoadedHint {
-    /// Parses a selected hint, and reads its value.
-    pub(crate) fn from_row(
-        conn: &Connection,
-        columns: &Row<'_>,
-        key: &Key,
-    ) -> rusqlite::Result<Self> {
-        let row = FoundRow::from_row(columns, key)?.load(conn, key)?;
-        Self::new(row, columns)
-    }
-
-    fn new(row: LoadedRow, columns: &Row<'_>) -> rusqlite::Result<Self> {
+    /// Combines a hint's record with the hint's own columns.
+    pub(crate) fn new(row: LoadedRow, columns: &Row<'_>) -> rusqlite::Result<Self> {
         Ok(Self {
             row,
             counts_toward_quorum: columns.get_ref(COLUMN_COUNTED)?.as_i64().is_ok_and(|n| n != 0),
@@ -48,7 +39,10 @@ pub(crate) fn load(
     slot: Slot,
     key: &Key,
 ) -> rusqlite::Result<Option<LoadedHint>> {
-    select(conn, target, slot, key, |columns| LoadedHint::from_row(conn, columns, key))
+    select(conn, target, slot, key, |columns| {
+        let row = FoundRow::from_row(columns, key)?.load(conn, key)?;
+        LoadedHint::new(row, columns)
+    })
 }
 
 /// Like [`load`], but a value over 64 KiB is only verified, and is left empty in the record.

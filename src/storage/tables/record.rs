@@ -86,7 +86,7 @@ fn find_with_query(
 
 impl FoundRow {
     /// Parses the columns of a record, which must be followed by the ID of its large value.
-    pub(super) fn from_row(columns: &Row<'_>, key: &Key) -> rusqlite::Result<Self> {
+    pub(crate) fn from_row(columns: &Row<'_>, key: &Key) -> rusqlite::Result<Self> {
         let mut found = Self { row: LoadedRow::from_row(columns, key)?, unread_value: None };
         if found.row.intact_row.is_none()
             && let RowInfo::MetadataOnly(info) = row::read_info(columns, key)?

@@ -1,7 +1,9 @@
 //! Lets tests and simulations use the engine without threads. Reads and recounts run the production
 //! code, but on the engine's write connection.
 
-use a3_ports::{LeafContents, ReadPart, RecordPage, ReplicaReply, StoreError};
+use std::time::Duration;
+
+use a3_ports::{LeafContents, ReadPart, RecordPage, ReplicaReply, StoreError, ValuePool};
 use a3_types::{HashSum, Hlc, Key, Leaf, Slot, TokenSeed};
 
 use crate::engine::Engine;
@@ -9,7 +11,13 @@ use crate::index::recount;
 use crate::metrics::read_error;
 use crate::query::chunks::ChunkedScan;
 use crate::query::leaf_contents::{self, LeafScan};
+use crate::query::repair_loader::RepairLoader;
 use crate::reader::{self, ReadSource};
+
+/// Returns a loader that never lacks memory.
+pub(super) fn unlimited_loader() -> RepairLoader {
+    RepairLoader { value_pool: ValuePool::new(usize::MAX), waited: Duration::ZERO }
+}
 
 impl Engine {
     pub fn read(
@@ -27,7 +35,7 @@ impl Engine {
         }
 
         let targets = if hints { self.counters.hint_targets() } else { Default::default() };
-        let value_pool = &a3_ports::ValuePool::new(usize::MAX);
+        let value_pool = &ValuePool::new(usize::MAX);
         let source = ReadSource {
             conn,
             metrics,
@@ -74,7 +82,9 @@ impl Engine {
     /// # Errors
     /// Returns [`StoreError::Damaged`] if a page of the database cannot be read.
     pub fn records(&self, keys: &[(Slot, Key)]) -> Result<RecordPage, StoreError> {
-        leaf_contents::load_records(&self.conn, &self.metrics, keys)
+        let page =
+            leaf_contents::load_records(&self.conn, &self.metrics, &unlimited_loader(), keys);
+        page.map(Option::unwrap_or_default)
     }
 
     /// Runs a scan to completion.

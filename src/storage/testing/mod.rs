@@ -15,11 +15,12 @@ use a3_types::{
 
 use crate::engine::{expiry, slot_transfer};
 use crate::index::result_log;
+use crate::query::hint_page::scan_hints;
 use crate::query::scan;
 use crate::query::tombstones::{
     HintedSlotsScan, MaxTombstoneVersionScan, PurgeCandidateScan, SurveyScan, UnsettledRegisterScan,
 };
-use crate::{BatchTime, Engine, Mutation, MutationOutcome, reader, to_mutation};
+use crate::{BatchTime, Engine, Mutation, MutationOutcome, to_mutation};
 use a3_ports::testing::Rows;
 
 const INTACT: &str = "the test database should be intact";
@@ -65,7 +66,9 @@ impl Rows for SqlRows {
     }
 
     fn hints(&self, target: NodeNum, after: Option<&(Slot, Key)>, limit: usize) -> Vec<Hint> {
-        reader::scan_hints(&self.0.conn, &self.0.metrics, target, after, limit).expect(INTACT).0
+        let loader = engine::unlimited_loader();
+        let page = scan_hints(&self.0.conn, &self.0.metrics, &loader, target, after, limit);
+        page.expect(INTACT).map(|page| page.hints).unwrap_or_default()
     }
 
     fn forget_hints(&mut self, delivered: Vec<(NodeNum, Slot, Key, Version)>) {

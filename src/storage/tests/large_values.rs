@@ -1,8 +1,11 @@
-//! Work on large values is split into transactions by the bytes that it touches.
+//! Work on large values is split into transactions by the bytes that it touches, and repair
+//! loads them within the memory for reads.
 
-use a3_ports::{CommitObserver, DiskChange, HintStore, TransferStore};
+use a3_ports::{CommitObserver, DiskChange, HashTreeStore, HintStore, TransferStore};
+use a3_types::memory::MemoryPlan;
 use a3_types::{Floor, LeafSet, Slot, SlotSet, Token};
 use parking_lot::Mutex;
+use tokio::time::{Instant, timeout};
 
 use super::dropping::{connect, keys_of, put};
 use super::rare::wait;
@@ -141,4 +144,53 @@ fn page_reads_no_value_that_the_receiver_already_has() {
 
     assert_eq!(page.next, None);
     assert!(page.entries.iter().all(|(_, record, _)| record.is_none()));
+}
+
+const HUGE_BYTES: usize = 2 << 20;
+
+/// Opens a store whose memory for reads holds two huge values. It has one such record and hint.
+fn store_with_room_for_two(dir: &Path) -> Arc<SqliteStore> {
+    let memory = MemoryPlan { read_bytes: 2 * HUGE_BYTES, ..MemoryPlan::LARGEST };
+    let store = open_with(Options { hint_bytes_max: u64::MAX / 2, memory, ..options(dir) });
+    call(&*store, write("huge", 1, vec![1; HUGE_BYTES]));
+    call(&*store, hint(2, "hinted", 1, vec![2; HUGE_BYTES], false));
+    store
+}
+
+/// Loads the store's hint as handoff does, or its record as anti-entropy does.
+async fn load_for_repair(store: &SqliteStore, is_hint: bool) -> Record {
+    if is_hint {
+        return store.hints(NodeNum(2), None, 10).await.unwrap().remove(0).record;
+    }
+
+    let keys = vec![(key("huge").token(seed()).slot(), key("huge"))];
+    store.records(keys).await.unwrap().0.remove(0).1
+}
+
+#[tokio::test]
+async fn repair_holds_one_huge_value_at_a_time_and_leaves_room_for_clients() {
+    for is_hint in [true, false] {
+        let dir = tempfile::tempdir().unwrap();
+        let store = store_with_room_for_two(dir.path());
+
+        let first = load_for_repair(&store, is_hint).await;
+        let mut second = Box::pin(load_for_repair(&store, !is_hint));
+        assert!(timeout(Duration::from_millis(100), &mut second).await.is_err());
+        assert!(store.read_value_pool().reserve(HUGE_BYTES).is_some());
+
+        drop(first);
+        assert_eq!(second.await.content_bytes(), HUGE_BYTES);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn slow_download_delays_repair_only_briefly() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = store_with_room_for_two(dir.path());
+    let _download = call(&*store, read("huge"));
+    let started_at = Instant::now();
+
+    load_for_repair(&store, true).await;
+
+    assert_eq!(started_at.elapsed().as_secs(), 5);
 }

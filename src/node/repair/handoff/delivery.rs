@@ -15,7 +15,7 @@ use a3_ports::{
 use a3_protocol::repair::handoff::{HintRoute, route};
 use a3_protocol::topology::ring::{Ring, WriteSet};
 use a3_types::limits::KEY_BYTES_MAX;
-use a3_types::{Key, Level, NodeNum, Slot};
+use a3_types::{Key, Level, NodeNum, Slot, Version};
 use tokio::time::Instant;
 
 use crate::parts::NodeParts;
@@ -77,8 +77,12 @@ struct SentPage {
     replies: Arc<ReplyInbox>,
 }
 
+/// A hint without its value. The value's memory must be released as soon as the recipients have
+/// replied, because the next page may be waiting for it.
 struct SentHint {
-    hint: Hint,
+    slot: Slot,
+    key: Key,
+    version: Version,
     route: HintRoute,
     /// The replicas that have the hint on disk.
     acked_by: WriteSet,
@@ -185,7 +189,10 @@ impl<'a> HintDelivery<'a> {
                 self.parts.peers.send(node, call, replies.reply_to(tag));
                 request_count += 1;
             }
-            hints.push(SentHint { hint, route, acked_by: WriteSet::new() });
+
+            let Hint { slot, key, record, .. } = hint;
+            let version = record.version;
+            hints.push(SentHint { slot, key, version, route, acked_by: WriteSet::new() });
         }
 
         SentPage { hints, request_count, replies }
@@ -240,8 +247,8 @@ impl<'a> HintDelivery<'a> {
         let mut delivered = Vec::with_capacity(hints.len());
         let mut direct = 0;
         let mut rerouted = 0;
-        for SentHint { hint, route, acked_by } in hints {
-            let placement = self.ring.placement(hint.slot);
+        for SentHint { slot, key, version, route, acked_by } in hints {
+            let placement = self.ring.placement(slot);
             match route {
                 HintRoute::Direct if !acked_by.is_empty() => direct += 1,
                 HintRoute::Rerouted
@@ -255,7 +262,7 @@ impl<'a> HintDelivery<'a> {
                 }
                 HintRoute::Blocked => continue,
             }
-            delivered.push((hint.target, hint.slot, hint.key, hint.record.version));
+            delivered.push((self.target, slot, key, version));
         }
 
         // 3. Delete by version, so that a newer hint for the same key survives.
