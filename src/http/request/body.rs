@@ -5,10 +5,13 @@
 //! bodies are exempt, because the limit on concurrent requests already bounds them. When the budget
 //! runs out, large bodies wait, but one at a time may exceed it (the *overdraft*). Otherwise,
 //! partially read bodies could deadlock, each waiting for memory that the others hold.
+//!
+//! A value outlives its request until the slowest replica has it. The next overdraft waits briefly
+//! for that, so that back-to-back uploads do not keep two huge values in memory.
 
 use std::error::Error;
 use std::iter::successors;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use a3_protocol::access::TokenRejection;
@@ -20,7 +23,7 @@ use axum::http::{HeaderMap, HeaderValue};
 use bytes::Bytes;
 use http_body_util::BodyExt;
 use tokio::sync::{Mutex, OwnedMutexGuard};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::http::options::{Options, TFSTATE_BYTES_MAX};
 use crate::http::problem::{Code, Problem};
@@ -29,6 +32,11 @@ use crate::http::request::shares::{Requester, Share, SharedLimit};
 
 /// The minimum upload rate. Every time this many bytes arrive, the deadline is extended by 1 s.
 const UPLOAD_BYTES_PER_SECOND_MIN: u32 = 16 * 1024;
+
+/// How long an overdraft waits for the previous one's value to be dropped. A replica that hangs
+/// must not stop all large uploads.
+const PREVIOUS_VALUE_WAIT_MAX: Duration = Duration::from_secs(1);
+const PREVIOUS_VALUE_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The size, time and memory limits for request bodies.
 #[derive(Debug)]
@@ -41,8 +49,8 @@ pub(in crate::http) struct BodyBudget {
     timeout: Duration,
     memory_limit: Arc<SharedLimit>,
     /// A lock that lets one request body at a time exceed the memory limit, so that partially read
-    /// bodies cannot deadlock while waiting for memory.
-    over_limit_lock: Arc<Mutex<()>>,
+    /// bodies cannot deadlock while waiting for memory. It tracks the last such body.
+    over_limit_lock: Arc<Mutex<Weak<()>>>,
 }
 
 /// A buffered request body. It counts against the memory budget until it is dropped.
@@ -56,7 +64,34 @@ pub(in crate::http) struct BufferedBody {
 #[derive(Debug, Default)]
 pub(in crate::http) struct BodyMemory {
     shares: Vec<Share>,
-    over_limit_guard: Option<OwnedMutexGuard<()>>,
+    over_limit_guard: Option<OwnedMutexGuard<Weak<()>>>,
+}
+
+/// The bytes of a body that exceeded the budget.
+struct OverdrawnBytes {
+    bytes: Vec<u8>,
+    _alive: Arc<()>,
+}
+
+impl AsRef<[u8]> for OverdrawnBytes {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+impl BodyMemory {
+    /// Shares a finished body. If it is huge and used the overdraft, the next overdraft can tell
+    /// when it is dropped.
+    fn track(&mut self, bytes: Vec<u8>) -> Bytes {
+        match &mut self.over_limit_guard {
+            Some(previous_value) if bytes.len() >= HUGE_VALUE_BYTES_MIN => {
+                let alive = Arc::new(());
+                **previous_value = Arc::downgrade(&alive);
+                Bytes::from_owner(OverdrawnBytes { bytes, _alive: alive })
+            }
+            _ => bytes.into(),
+        }
+    }
 }
 
 impl BodyBudget {
@@ -239,7 +274,8 @@ impl BodyBudget {
         if let Some(trailers) = trailers {
             Box::pin(check_digests(&trailers, &buffer)).await?;
         }
-        Ok(BufferedBody { bytes: buffer.into(), ..buffered })
+        buffered.bytes = buffered.memory.track(buffer);
+        Ok(buffered)
     }
 
     /// Reserves more memory for a body. Waits until the memory is available or this body acquires
@@ -254,7 +290,7 @@ impl BodyBudget {
         bytes: usize,
     ) -> Result<(), Problem> {
         if memory.over_limit_guard.is_none() {
-            let overdraft = Arc::clone(&self.over_limit_lock).lock_owned();
+            let overdraft = self.acquire_overdraft();
             tokio::select! {
                 biased;
                 share = self.memory_limit.reserve(client, bytes, Instant::now() + self.timeout) => {
@@ -267,6 +303,18 @@ impl BodyBudget {
 
         memory.shares.push(self.memory_limit.force_take(&client.as_bulk(), bytes));
         Ok(())
+    }
+
+    async fn acquire_overdraft(&self) -> OwnedMutexGuard<Weak<()>> {
+        let mut previous_value = Arc::clone(&self.over_limit_lock).lock_owned().await;
+
+        let deadline = Instant::now() + PREVIOUS_VALUE_WAIT_MAX;
+        while previous_value.strong_count() > 0 && Instant::now() < deadline {
+            sleep(PREVIOUS_VALUE_CHECK_INTERVAL).await;
+        }
+
+        *previous_value = Weak::new();
+        previous_value
     }
 
     fn too_large_problem(&self, key: &Key) -> Problem {
@@ -419,7 +467,7 @@ mod tests {
         let bodies = bodies(6);
         let started_at = Instant::now();
         let slow = stream::iter(0..10).then(async |_| {
-            tokio::time::sleep(Duration::from_secs(29)).await;
+            sleep(Duration::from_secs(29)).await;
             Ok::<_, Error>(Bytes::from_static(b"1234567"))
         });
         let mut body = Body::from_stream(slow.chain(stream::pending()));
@@ -454,7 +502,7 @@ mod tests {
     /// arrive.
     fn slow_body(count: usize, bytes: usize, seconds: u64) -> Body {
         Body::from_stream(stream::iter(0..count).then(move |_| async move {
-            tokio::time::sleep(Duration::from_secs(seconds)).await;
+            sleep(Duration::from_secs(seconds)).await;
             Ok::<_, Error>(vec![0; bytes])
         }))
     }
@@ -478,7 +526,7 @@ mod tests {
             );
         };
         let small = async {
-            tokio::time::sleep(Duration::from_secs(5)).await;
+            sleep(Duration::from_secs(5)).await;
             let started_at = Instant::now();
             assert!(bodies.memory_limit.used() >= 16 * MIB);
             assert!(bodies.read(Body::from("v")).await.is_ok());
@@ -487,6 +535,32 @@ mod tests {
 
         tokio::join!(futures_util::future::join_all([(); 6].map(large)), small);
         assert_eq!(bodies.memory_limit.used(), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn overdraft_waits_briefly_for_the_previous_value_to_be_dropped() {
+        let short = PREVIOUS_VALUE_WAIT_MAX / 2;
+        let stuck = Duration::from_secs(3600);
+        let options = Options {
+            value_bytes_max: 8 * MIB,
+            memory: MemoryPlan { body_bytes: MIB, ..MemoryPlan::LARGEST },
+            ..Options::default()
+        };
+
+        for (kept_for, expected_wait) in [(short, short), (stuck, PREVIOUS_VALUE_WAIT_MAX)] {
+            let bodies = BodyBudget::new(&options);
+            let value = bodies.read(slow_body(8, MIB, 0)).await.unwrap().bytes;
+            tokio::spawn(async move {
+                sleep(kept_for - Duration::from_millis(1)).await;
+                drop(value);
+            });
+
+            for expected_wait in [expected_wait, Duration::ZERO] {
+                let started_at = Instant::now();
+                bodies.read(slow_body(8, MIB, 0)).await.unwrap();
+                assert_eq!(started_at.elapsed(), expected_wait, "kept for {kept_for:?}");
+            }
+        }
     }
 
     #[tokio::test(start_paused = true)]
