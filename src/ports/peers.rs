@@ -105,6 +105,12 @@ pub trait Peers: Send + Sync {
     /// attempted yet.
     fn is_connected(&self, to: NodeNum) -> bool;
 
+    /// Returns when the most recent bytes of a large reply arrived from the peer. This tells a peer
+    /// that is still sending a value from one that is silent.
+    fn large_reply_progress_at(&self, _from: NodeNum) -> Option<Instant> {
+        None
+    }
+
     /// Returns the addresses that a seed's name last resolved to, or else the seed itself. Each
     /// call starts a new DNS lookup.
     fn addresses_of(&self, seed: &str) -> Vec<String> {

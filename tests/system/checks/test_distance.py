@@ -205,8 +205,7 @@ def test_large_value(tools: Tools, rf: int) -> None:
             key = key_proposed_by_n3(cluster, tool)
             with sites.at(node.num), tools.connect(tool, [node], node.num) as call:
                 call("put", key, value)
-            # A quorum read may be stale here, because a fallback stands in for a replica that is still sending the value.
-            answer = node.get(key, consistency="all", timeout="9s")
+            answer = node.get(key, timeout="9s")
             check(answer.body.decode() == value, f"{tool} has stored the value through {node.name} (status {answer.status})")
 
 
