@@ -47,6 +47,7 @@ mod store;
 mod tables;
 pub mod testing;
 mod threads;
+mod write_queue;
 mod writer;
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use futures_util::FutureExt;
 use super::{SqliteStore, token_seed};
 use crate::engine::Mutation;
 use crate::query::leaf_contents::{self, LeafScan};
-use crate::writer::dropped_row_count;
+use crate::write_queue::dropped_row_count;
 
 impl HashTreeStore for SqliteStore {
     fn slot_sums(&self) -> Vec<Option<HashSum>> {

@@ -7,7 +7,7 @@ use futures_util::FutureExt;
 use super::SqliteStore;
 use crate::engine::{Mutation, MutationOutcome};
 use crate::query::hint_page::{HintPage, scan_hints};
-use crate::writer::{ignore_outcome, submit_mutation};
+use crate::write_queue::{ignore_outcome, submit_mutation};
 
 /// Hints are dropped in small transactions, so that other writes can commit in between.
 const HINTS_PER_TRANSACTION: u64 = 1_000;

@@ -37,7 +37,8 @@ use super::status::StoreStatus;
 use super::tables::floors::FloorTable;
 use super::tables::singletons;
 use super::threads::{join, spawn};
-use super::writer::{WriteQueue, WriterThread, submit_mutation};
+use super::write_queue::{WriteQueue, submit_mutation};
+use super::writer::WriterThread;
 
 const READERS_MAX: usize = 4;
 

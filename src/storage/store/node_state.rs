@@ -13,7 +13,7 @@ use crate::engine::Mutation;
 use crate::startup::data_dir::{DataDir, DatabaseProblem};
 use crate::startup::identity;
 use crate::tables::{singletons, tokens};
-use crate::writer::ignore_outcome;
+use crate::write_queue::ignore_outcome;
 
 impl SqliteStore {
     /// Returns the data directory, unless the store is closed.

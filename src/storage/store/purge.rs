@@ -12,7 +12,7 @@ use crate::engine::{Mutation, MutationOutcome};
 use crate::query::tombstones::{
     HintedSlotsScan, MaxTombstoneVersionScan, PurgeCandidateScan, SurveyScan, UnsettledRegisterScan,
 };
-use crate::writer::{ignore_outcome, submit_mutation};
+use crate::write_queue::{ignore_outcome, submit_mutation};
 
 impl PurgeStore for SqliteStore {
     fn floor(&self, slot: Slot) -> SlotFloor {

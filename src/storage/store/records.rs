@@ -20,7 +20,7 @@ use crate::index::result_log;
 use crate::metrics::read_error;
 use crate::query::scan;
 use crate::reader::{PointRead, reply_from_cache};
-use crate::writer::{MutationJob, MutationReplyTo, dropped_row_count, submit_mutation};
+use crate::write_queue::{MutationJob, MutationReplyTo, dropped_row_count, submit_mutation};
 
 /// The capacity of the read queue. Excess requests are rejected as `Overloaded`.
 const READ_QUEUE_LEN_MAX: usize = 65_536;

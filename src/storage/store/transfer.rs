@@ -13,7 +13,7 @@ use crate::engine::{Mutation, MutationOutcome, STEP_BYTES_MAX, slot_transfer};
 use crate::index::counters::Counters;
 use crate::metrics::read_error;
 use crate::tables::row;
-use crate::writer::{WriteQueue, dropped_row_count, ignore_outcome, submit_mutation};
+use crate::write_queue::{WriteQueue, dropped_row_count, ignore_outcome, submit_mutation};
 
 /// The maximum number of slots that are dropped concurrently.
 const CONCURRENT_SLOTS: usize = 16;

@@ -8,7 +8,8 @@ use super::*;
 use crate::checkpoint::Checkpointer;
 use crate::database::schema;
 use crate::status::StoreStatus;
-use crate::writer::{MutationJob, MutationReplyTo, WriteQueue, WriterThread};
+use crate::write_queue::{MutationJob, MutationReplyTo, WriteQueue};
+use crate::writer::WriterThread;
 
 #[test]
 fn directory_opens_only_once_and_only_for_its_own_node() {

@@ -8,7 +8,8 @@ use super::*;
 use crate::checkpoint::Checkpointer;
 use crate::engine::BATCH_BYTES_MAX;
 use crate::status::StoreStatus;
-use crate::writer::{MutationJob, MutationReplyTo, WriteQueue, WriterThread};
+use crate::write_queue::{MutationJob, MutationReplyTo, WriteQueue};
+use crate::writer::WriterThread;
 
 const RESERVATION_TAG: u64 = 100;
 
