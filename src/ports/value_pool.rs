@@ -287,14 +287,18 @@ mod tests {
         {
             let values = ValuePool::new(16 * MIB);
             let load = values.reserve(load_mib * MIB).unwrap();
-            tokio::spawn(async move {
+            let finish_load = async {
                 sleep(load_time - Duration::from_millis(1)).await;
                 drop(load);
-            });
+            };
+            let arrive = async {
+                let started_at = Instant::now();
+                values.reserve_for_arrival(8 * MIB).await;
+                started_at.elapsed()
+            };
 
-            let started_at = Instant::now();
-            values.reserve_for_arrival(8 * MIB).await;
-            assert_eq!(started_at.elapsed(), expected_wait, "{load_mib} MiB, {load_time:?}");
+            let ((), waited) = tokio::join!(finish_load, arrive);
+            assert_eq!(waited, expected_wait, "{load_mib} MiB, {load_time:?}");
         }
 
         let values = ValuePool::new(16 * MIB);

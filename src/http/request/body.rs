@@ -550,16 +550,19 @@ mod tests {
         for (kept_for, expected_wait) in [(short, short), (stuck, PREVIOUS_VALUE_WAIT_MAX)] {
             let bodies = BodyBudget::new(&options);
             let value = bodies.read(slow_body(8, MIB, 0)).await.unwrap().bytes;
-            tokio::spawn(async move {
+            let replicate = async {
                 sleep(kept_for - Duration::from_millis(1)).await;
                 drop(value);
-            });
+            };
+            let upload_two_more = async {
+                for expected_wait in [expected_wait, Duration::ZERO] {
+                    let started_at = Instant::now();
+                    bodies.read(slow_body(8, MIB, 0)).await.unwrap();
+                    assert_eq!(started_at.elapsed(), expected_wait, "kept for {kept_for:?}");
+                }
+            };
 
-            for expected_wait in [expected_wait, Duration::ZERO] {
-                let started_at = Instant::now();
-                bodies.read(slow_body(8, MIB, 0)).await.unwrap();
-                assert_eq!(started_at.elapsed(), expected_wait, "kept for {kept_for:?}");
-            }
+            tokio::join!(replicate, upload_two_more);
         }
     }
 
