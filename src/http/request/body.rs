@@ -306,9 +306,11 @@ impl BodyBudget {
     }
 
     async fn acquire_overdraft(&self) -> OwnedMutexGuard<Weak<()>> {
+        // The waits add up for the bodies that are queued, and must not make them time out.
+        let latest = Instant::now() + self.timeout / 2;
         let mut previous_value = Arc::clone(&self.over_limit_lock).lock_owned().await;
 
-        let deadline = Instant::now() + PREVIOUS_VALUE_WAIT_MAX;
+        let deadline = latest.min(Instant::now() + PREVIOUS_VALUE_WAIT_MAX);
         while previous_value.strong_count() > 0 && Instant::now() < deadline {
             sleep(PREVIOUS_VALUE_CHECK_INTERVAL).await;
         }
@@ -537,18 +539,21 @@ mod tests {
         assert_eq!(bodies.memory_limit.used(), 0);
     }
 
+    fn bodies_with_budget_of_one_mib() -> BodyBudget {
+        BodyBudget::new(&Options {
+            value_bytes_max: 8 * MIB,
+            memory: MemoryPlan { body_bytes: MIB, ..MemoryPlan::LARGEST },
+            ..Options::default()
+        })
+    }
+
     #[tokio::test(start_paused = true)]
     async fn overdraft_waits_briefly_for_the_previous_value_to_be_dropped() {
         let short = PREVIOUS_VALUE_WAIT_MAX / 2;
         let stuck = Duration::from_secs(3600);
-        let options = Options {
-            value_bytes_max: 8 * MIB,
-            memory: MemoryPlan { body_bytes: MIB, ..MemoryPlan::LARGEST },
-            ..Options::default()
-        };
 
         for (kept_for, expected_wait) in [(short, short), (stuck, PREVIOUS_VALUE_WAIT_MAX)] {
-            let bodies = BodyBudget::new(&options);
+            let bodies = bodies_with_budget_of_one_mib();
             let value = bodies.read(slow_body(8, MIB, 0)).await.unwrap().bytes;
             let replicate = async {
                 sleep(kept_for - Duration::from_millis(1)).await;
@@ -564,6 +569,16 @@ mod tests {
 
             tokio::join!(replicate, upload_two_more);
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn queued_bodies_do_not_time_out_behind_values_that_stay_in_memory() {
+        let bodies = bodies_with_budget_of_one_mib();
+        let upload = async |_| bodies.read(slow_body(3, MIB, 0)).await.unwrap().bytes;
+
+        let values = futures_util::future::join_all([(); 40].map(upload)).await;
+
+        assert!(values.iter().all(|value| value.len() == 3 * MIB));
     }
 
     #[tokio::test(start_paused = true)]
