@@ -42,7 +42,7 @@ pub use store::purge::PurgeStore;
 pub use store::records::{RecordStore, StoreTotals, Submission, Submissions};
 pub use store::transfer::{SlotPage, TransferStore};
 pub use store::{Store, StoreError, StoreFuture};
-pub use value_pool::{Reservation, ValuePool};
+pub use value_pool::{RepairReservation, Reservation, ValuePool};
 
 pub use a3_types::{
     Announcement, InfoVersion, NodeInfo, NodeState, PeerError, PeerReply, PeerRequest, ReadPart,

@@ -7,6 +7,9 @@
 //!
 //! A value can only be compared with the others once it is in memory. Until then, it needs room of
 //! its own: while it is *loading* from the disk, or *arriving* from a peer.
+//!
+//! Handoff and anti-entropy load their huge values from the same budget. They get half of it at
+//! most, because a slow peer can keep a value in memory for a long time.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -22,6 +25,9 @@ use tokio::time::{Instant, sleep};
 /// replies, which the node then depends on.
 const ARRIVAL_WAIT_MAX: Duration = Duration::from_millis(500);
 const ARRIVAL_CHECK_INTERVAL: Duration = Duration::from_millis(5);
+/// How long repair waits for clients to make room. It then exceeds the budget, because clients must
+/// not be able to stop it.
+const REPAIR_WAIT_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
 pub struct ValuePool {
@@ -30,27 +36,37 @@ pub struct ValuePool {
     values_by_checksum: Mutex<BTreeMap<u64, Weak<PooledValue>>>,
 }
 
-/// The number of reserved bytes in each [`Stage`].
+/// The number of reserved bytes for each [`Purpose`].
 #[derive(Debug, Default)]
 struct Usage {
     loading: usize,
     arriving: usize,
     held: usize,
+    /// The part of `loading` and `held` that repair uses.
+    repair: usize,
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Stage {
+enum Purpose {
     Loading,
     Arriving,
     Held,
+    Repair,
 }
 
 /// Reserved memory, which is released on drop.
 #[derive(Debug)]
 pub struct Reservation {
     pool: Arc<ValuePool>,
-    stage: Stage,
+    purpose: Purpose,
     bytes: usize,
+}
+
+/// Memory for a value that repair is about to load.
+#[derive(Debug)]
+pub struct RepairReservation {
+    loading: Reservation,
+    share: Reservation,
 }
 
 #[derive(Debug)]
@@ -62,6 +78,11 @@ struct PooledValue {
 
 struct SharedValue(Arc<PooledValue>);
 
+struct RepairValue {
+    bytes: Bytes,
+    _share: Reservation,
+}
+
 impl ValuePool {
     pub fn new(bytes_max: usize) -> Arc<Self> {
         Arc::new(Self { bytes_max, usage: Mutex::default(), values_by_checksum: Mutex::default() })
@@ -70,14 +91,23 @@ impl ValuePool {
     /// Reserves memory for loading a value. This succeeds if it fits, or if no other value is
     /// loading or held.
     pub fn reserve(self: &Arc<Self>, bytes: usize) -> Option<Reservation> {
-        self.reserve_if(Stage::Loading, bytes, |usage| self.can_load(usage, bytes))
+        self.reserve_if(Purpose::Loading, bytes, |usage| self.can_load(usage, bytes))
     }
 
-    /// Like [`Self::reserve`], but fails if more than a third of the budget is in use. Background
-    /// work then leaves enough room for a client to read a value of the same size.
-    pub fn reserve_for_background(self: &Arc<Self>, bytes: usize) -> Option<Reservation> {
-        self.reserve_if(Stage::Loading, bytes, |usage| {
-            usage.total() <= self.bytes_max / 3 && self.can_load(usage, bytes)
+    /// Like [`Self::reserve`], but for repair, which has already `waited` for the memory. Repair
+    /// may use half of the budget, or one value of any size.
+    pub fn reserve_for_repair(
+        self: &Arc<Self>,
+        bytes: usize,
+        waited: Duration,
+    ) -> Option<RepairReservation> {
+        let mut usage = self.usage.lock();
+        let is_within_share = usage.repair == 0 || usage.repair + bytes <= self.bytes_max / 2;
+        let may_load = self.can_load(&usage, bytes) || waited >= REPAIR_WAIT_MAX;
+
+        (is_within_share && may_load).then(|| RepairReservation {
+            loading: self.add(&mut usage, Purpose::Loading, bytes),
+            share: self.add(&mut usage, Purpose::Repair, bytes),
         })
     }
 
@@ -85,7 +115,7 @@ impl ValuePool {
     /// to be one that the pool already holds. If it does not fit, it first waits for the values
     /// that are loading, which often turn out to be duplicates too.
     pub async fn reserve_for_arrival(self: &Arc<Self>, bytes: usize) -> Reservation {
-        let reservation = self.add(&mut self.usage.lock(), Stage::Arriving, bytes);
+        let reservation = self.add(&mut self.usage.lock(), Purpose::Arriving, bytes);
 
         let deadline = Instant::now() + ARRIVAL_WAIT_MAX;
         while self.is_overfull_while_loading() && Instant::now() < deadline {
@@ -138,7 +168,7 @@ impl ValuePool {
 
         let length = bytes.len();
         let fits = |usage: &Usage| is_admitted || self.has_room(usage, length);
-        let Some(reservation) = self.reserve_if(Stage::Held, length, fits) else { return false };
+        let Some(reservation) = self.reserve_if(Purpose::Held, length, fits) else { return false };
 
         let held = Arc::new(PooledValue { bytes: bytes.clone(), checksum, reservation });
         self.values_by_checksum.lock().insert(checksum, Arc::downgrade(&held));
@@ -165,26 +195,27 @@ impl ValuePool {
 
     fn reserve_if(
         self: &Arc<Self>,
-        stage: Stage,
+        purpose: Purpose,
         bytes: usize,
         is_allowed: impl FnOnce(&Usage) -> bool,
     ) -> Option<Reservation> {
         let mut usage = self.usage.lock();
-        is_allowed(&usage).then(|| self.add(&mut usage, stage, bytes))
+        is_allowed(&usage).then(|| self.add(&mut usage, purpose, bytes))
     }
 
-    fn add(self: &Arc<Self>, usage: &mut Usage, stage: Stage, bytes: usize) -> Reservation {
-        *usage.bytes_in(stage) += bytes;
-        Reservation { pool: Arc::clone(self), stage, bytes }
+    fn add(self: &Arc<Self>, usage: &mut Usage, purpose: Purpose, bytes: usize) -> Reservation {
+        *usage.bytes_for(purpose) += bytes;
+        Reservation { pool: Arc::clone(self), purpose, bytes }
     }
 }
 
-impl Reservation {
-    /// Keeps the value that was loaded with this reservation charged until the value is dropped.
+impl RepairReservation {
+    /// Keeps the loaded value charged until it is dropped.
     pub fn attach_to(self, record: &mut Record) {
-        if let Content::Value { bytes, .. } = &mut record.content {
-            self.pool.share_or_hold(bytes, record.checksum, true);
-        }
+        let Content::Value { bytes, .. } = &mut record.content else { return };
+
+        self.loading.pool.share_or_hold(bytes, record.checksum, true);
+        *bytes = Bytes::from_owner(RepairValue { bytes: bytes.clone(), _share: self.share });
     }
 }
 
@@ -193,11 +224,12 @@ impl Usage {
         self.loading + self.arriving + self.held
     }
 
-    fn bytes_in(&mut self, stage: Stage) -> &mut usize {
-        match stage {
-            Stage::Loading => &mut self.loading,
-            Stage::Arriving => &mut self.arriving,
-            Stage::Held => &mut self.held,
+    fn bytes_for(&mut self, purpose: Purpose) -> &mut usize {
+        match purpose {
+            Purpose::Loading => &mut self.loading,
+            Purpose::Arriving => &mut self.arriving,
+            Purpose::Held => &mut self.held,
+            Purpose::Repair => &mut self.repair,
         }
     }
 }
@@ -205,6 +237,12 @@ impl Usage {
 impl AsRef<[u8]> for SharedValue {
     fn as_ref(&self) -> &[u8] {
         &self.0.bytes
+    }
+}
+
+impl AsRef<[u8]> for RepairValue {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
     }
 }
 
@@ -216,7 +254,7 @@ impl Drop for PooledValue {
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        *self.pool.usage.lock().bytes_in(self.stage) -= self.bytes;
+        *self.pool.usage.lock().bytes_for(self.purpose) -= self.bytes;
     }
 }
 
@@ -309,14 +347,24 @@ mod tests {
     }
 
     #[test]
-    fn background_work_leaves_room_for_a_value_of_the_same_size() {
-        for value_mib in [2, 20, 21, 22, 32] {
+    fn repair_gets_half_of_the_budget_or_one_value_however_long_it_waits() {
+        for (value_mib, expected_count) in [(2, 16), (16, 2), (32, 1), (100, 1)] {
             let values = ValuePool::new(64 * MIB);
-            let reserve = || values.reserve_for_background(value_mib * MIB);
-            let background = Vec::from_iter(std::iter::from_fn(reserve));
+            let reserve = || values.reserve_for_repair(value_mib * MIB, REPAIR_WAIT_MAX);
 
-            assert!(!background.is_empty(), "{value_mib} MiB");
-            assert!(values.reserve(value_mib * MIB).is_some(), "{value_mib} MiB");
+            let reservations = Vec::from_iter(std::iter::from_fn(reserve));
+
+            assert_eq!(reservations.len(), expected_count, "{value_mib} MiB");
         }
+    }
+
+    #[test]
+    fn clients_delay_repair_only_while_its_value_does_not_fit() {
+        let values = ValuePool::new(64 * MIB);
+        let _clients = values.reserve(60 * MIB);
+
+        assert!(values.reserve_for_repair(4 * MIB, Duration::ZERO).is_some());
+        assert!(values.reserve_for_repair(5 * MIB, Duration::ZERO).is_none());
+        assert!(values.reserve_for_repair(5 * MIB, REPAIR_WAIT_MAX).is_some());
     }
 }

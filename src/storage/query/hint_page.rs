@@ -30,7 +30,8 @@ pub(crate) fn scan_hints(
 ) -> Result<Option<HintPage>, StoreError> {
     let damaged = |error| read_error(metrics, error);
     let mut page = PageBuilder::new(limit);
-    let mut damaged_hints = SmallVec::new();
+    let mut damaged_hints: SmallVec<[(Slot, Key); 1]> = SmallVec::new();
+    let mut slots_with_unreadable_key = Vec::new();
 
     let mut select: CachedStatement<'_> = conn.prepare_cached(row::SCAN_HINTS).map_err(damaged)?;
     let (slot, key) =
@@ -41,7 +42,7 @@ pub(crate) fn scan_hints(
         let Some(columns) = rows.next().map_err(damaged)? else { break };
         let slot = columns.get(hint::COLUMN_SLOT).map(Slot).ok();
         let Some((slot, key)) = slot.zip(read_key(columns, hint::COLUMN_KEY)) else {
-            metrics.report_damaged_row(slot.unwrap_or(Slot(0)), &"unreadable", &"invalid hint key");
+            slots_with_unreadable_key.push(slot.unwrap_or(Slot(0)));
             continue;
         };
 
@@ -55,13 +56,20 @@ pub(crate) fn scan_hints(
         let LoadedHint { row, counts_toward_quorum: counted, stored_at_ms: kept_at_ms } =
             LoadedHint::new(row, columns).map_err(damaged)?;
         let Some(stored) = row.intact_row else {
-            metrics.report_damaged_row(slot, &key, &"hint checksum mismatch");
             damaged_hints.push((slot, key));
             continue;
         };
 
         let record = stored.record;
         page.add(Hint { target, slot, key, record, counted, kept_at_ms }, row.size.bytes);
+    }
+
+    // Report damage only now, so that a read that is retried reports it once.
+    for slot in slots_with_unreadable_key {
+        metrics.report_damaged_row(slot, &"unreadable", &"invalid hint key");
+    }
+    for (slot, key) in &damaged_hints {
+        metrics.report_damaged_row(*slot, key, &"hint checksum mismatch");
     }
     Ok(Some(HintPage { hints: page.items, damaged: damaged_hints }))
 }

@@ -187,8 +187,10 @@ fn verify(
 }
 
 /// Loads the records for `keys` until a page is full, and returns them with the number of keys that
-/// were looked up. Damaged records are reported and skipped. Returns `None` if there is no memory
-/// for the first record.
+/// were looked up. Damaged records are reported and skipped.
+///
+/// Returns `None` if there is no memory for one of the records. A shorter page will not do:
+/// anti-entropy skips a leaf whose page had nothing to store, and would miss the rest of it.
 pub(crate) fn load_records(
     conn: &Connection,
     metrics: &Metrics,
@@ -197,6 +199,7 @@ pub(crate) fn load_records(
 ) -> Result<Option<RecordPage>, StoreError> {
     let mut page = PageBuilder::new(usize::MAX);
     let mut looked_up = 0;
+    let mut damaged_keys = Vec::new();
     let damaged = |error| read_error(metrics, error);
 
     for (slot, key) in keys {
@@ -204,19 +207,18 @@ pub(crate) fn load_records(
             break;
         }
 
-        if let Some(found) = record::find(conn, *slot, key).map_err(damaged)? {
-            match loader.load(conn, key, found).map_err(damaged)? {
-                Some(LoadedRow { intact_row: Some(intact), size, .. }) => {
-                    page.add((key.clone(), intact.record), size.bytes)
-                }
-                Some(LoadedRow { intact_row: None, .. }) => {
-                    metrics.report_damaged_row(*slot, key, &"checksum mismatch")
-                }
-                None if looked_up == 0 => return Ok(None),
-                None => break,
-            }
-        }
         looked_up += 1;
+        let Some(found) = record::find(conn, *slot, key).map_err(damaged)? else { continue };
+        let Some(row) = loader.load(conn, key, found).map_err(damaged)? else { return Ok(None) };
+        match row.intact_row {
+            Some(intact) => page.add((key.clone(), intact.record), row.size.bytes),
+            None => damaged_keys.push((slot, key)),
+        }
+    }
+
+    // Report damage only now, so that a read that is retried reports it once.
+    for (slot, key) in damaged_keys {
+        metrics.report_damaged_row(*slot, key, &"checksum mismatch");
     }
     Ok(Some((page.items, looked_up)))
 }

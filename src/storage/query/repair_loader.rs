@@ -1,22 +1,18 @@
-//! Loads the records that handoff, anti-entropy and slot transfers send to other nodes.
+//! Loads the records that handoff and anti-entropy send to other nodes.
 //!
 //! A huge value counts against the memory for reads until it is dropped. Otherwise, a node could
-//! hold several of them for every peer, on top of its budget. Clients get that memory first.
+//! hold several of them for every peer, on top of its budget.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use a3_ports::{Reservation, ValuePool};
+use a3_ports::ValuePool;
 use a3_types::Key;
 use a3_types::limits::HUGE_VALUE_BYTES_MIN;
 use rusqlite::Connection;
 
 use crate::tables::record::FoundRow;
 use crate::tables::row::LoadedRow;
-
-/// How long repair leaves the memory to clients. It then competes with them, so that a slow
-/// download cannot hold it up.
-const YIELD_TO_CLIENTS_MAX: Duration = Duration::from_secs(5);
 
 pub(crate) struct RepairLoader {
     pub(crate) value_pool: Arc<ValuePool>,
@@ -37,19 +33,13 @@ impl RepairLoader {
             return found.load(conn, key).map(Some);
         }
 
-        let Some(reservation) = self.reserve(bytes) else { return Ok(None) };
+        let Some(reservation) = self.value_pool.reserve_for_repair(bytes, self.waited) else {
+            return Ok(None);
+        };
         let mut row = found.load(conn, key)?;
         if let Some(intact) = &mut row.intact_row {
             reservation.attach_to(&mut intact.record);
         }
         Ok(Some(row))
-    }
-
-    fn reserve(&self, bytes: usize) -> Option<Reservation> {
-        if self.waited < YIELD_TO_CLIENTS_MAX {
-            self.value_pool.reserve_for_background(bytes)
-        } else {
-            self.value_pool.reserve(bytes)
-        }
     }
 }

@@ -184,13 +184,16 @@ async fn repair_holds_one_huge_value_at_a_time_and_leaves_room_for_clients() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn slow_download_delays_repair_only_briefly() {
+async fn page_of_records_stays_whole_while_clients_use_the_memory() {
     let dir = tempfile::tempdir().unwrap();
     let store = store_with_room_for_two(dir.path());
-    let _download = call(&*store, read("huge"));
+    call(&*store, write("small", 1, "value"));
+    let _clients = store.read_value_pool().reserve(2 * HUGE_BYTES);
+    let keys = ["absent", "small", "huge"].map(|name| (key(name).token(seed()).slot(), key(name)));
     let started_at = Instant::now();
 
-    load_for_repair(&store, true).await;
+    let (records, looked_up) = store.records(keys.to_vec()).await.unwrap();
 
-    assert_eq!(started_at.elapsed().as_secs(), 5);
+    assert_eq!((records.len(), looked_up), (2, 3));
+    assert_eq!(started_at.elapsed().as_secs(), 10);
 }
