@@ -236,7 +236,7 @@ impl io::Write for ExportWriter {
         match self {
             ExportWriter::Stdout => io::stdout().lock().write(bytes),
             ExportWriter::SpecialFile { file, .. } => file.write(bytes),
-            ExportWriter::File(part) => part.file().write(bytes),
+            ExportWriter::File(part) => part.append(bytes).map(|()| bytes.len()),
         }
     }
 

@@ -16,6 +16,10 @@ use a3_storage::sync_directory;
 
 use crate::cli::CliError;
 
+/// A large file is synced in steps of this size. Flushing all of it at the end would stall a node
+/// on the same disk for so long that its writes time out.
+const UNSYNCED_BYTES_MAX: usize = 16 * 1024 * 1024;
+
 /// A file that is still being written. By default, the file is deleted if this value is dropped
 /// before `finish` is called.
 pub(in crate::cli) struct PartFile {
@@ -23,6 +27,7 @@ pub(in crate::cli) struct PartFile {
     part_path: PathBuf,
     path: PathBuf,
     keep_on_drop: bool,
+    unsynced_bytes: usize,
 }
 
 impl PartFile {
@@ -44,7 +49,7 @@ impl PartFile {
             .and_then(|()| file.set_permissions(Permissions::from_mode(0o600)))
             .map_err(|e| write_error(&part_path, &e))?;
 
-        Ok(Self { file, part_path, path: path.to_owned(), keep_on_drop: false })
+        Ok(Self { file, part_path, path: path.to_owned(), keep_on_drop: false, unsynced_bytes: 0 })
     }
 
     /// Keeps `FILE.part` on disk even if it is never finished.
@@ -62,7 +67,19 @@ impl PartFile {
     }
 
     pub(in crate::cli) fn write(&mut self, bytes: &[u8]) -> Result<(), CliError> {
-        self.file.write_all(bytes).map_err(|e| write_error(&self.part_path, &e))
+        self.append(bytes).map_err(|e| write_error(&self.part_path, &e))
+    }
+
+    /// Like [`Self::write`], for callers that describe the error themselves.
+    pub(in crate::cli) fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.file.write_all(bytes)?;
+
+        self.unsynced_bytes += bytes.len();
+        if self.unsynced_bytes >= UNSYNCED_BYTES_MAX {
+            self.file.sync_data()?;
+            self.unsynced_bytes = 0;
+        }
+        Ok(())
     }
 
     /// Syncs the file, gives it its final name, and syncs the directory.
