@@ -3,10 +3,12 @@
 import asyncio
 import json
 import os
+import select
 import signal
 import sys
 import threading
 import time
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
@@ -82,6 +84,23 @@ def reply(store: Any, name: str, *arguments: object) -> object:
         return {"error": str(error), "may_be_applied": error.may_be_applied}
 
 
+def stdin_lines() -> Iterator[str]:
+    """Yields the lines of stdin, and wakes up regularly so that signal handlers can run.
+
+    Python runs them only in the main thread, which stays blocked if another thread receives the signal.
+    The check waits for each reply, so the buffer of `sys.stdin` never hides a line from `select`.
+    """
+    while True:
+        is_readable, _, _ = select.select([sys.stdin], [], [], 0.5)
+        if not is_readable:
+            continue
+
+        line = sys.stdin.readline()
+        if not line:
+            return
+        yield line
+
+
 CALLS: dict[str, Any] = {
     "get": lambda store, key, _: (entry := store.get(key)) and entry.json(),
     "put": lambda store, key, value: store.put(key, str(value)) and None,
@@ -96,5 +115,5 @@ CALLS: dict[str, Any] = {
 
 signal.signal(signal.SIGTERM, lambda *_: sys.exit())
 with running_loop() as loop, Blocking(a3_store.connect_async(), loop) if IS_ASYNC else a3_store.connect() as client:
-    for name, *arguments in map(json.loads, sys.stdin):
+    for name, *arguments in map(json.loads, stdin_lines()):
         print(json.dumps(reply(client, name, *arguments)), flush=True)
