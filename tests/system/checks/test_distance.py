@@ -293,6 +293,18 @@ def losing(sites: Sites, node: Node, fault: str) -> Iterator[None]:
         sites.reconnect()
 
 
+def wait_until_reconnected(cluster: Cluster) -> None:
+    """After a short cut, the cluster looks healthy while TCP is still backing off.
+
+    During that time, requests that need both of two replicas may fail, and the next outage would be a second fault.
+    """
+    def all_links_work() -> bool:
+        return all(node.put(f"link-{number}", b"v", consistency="all").ok for node in cluster.nodes for number in range(8))
+
+    wait_until("every node can write to every replica", all_links_work, 60)
+    cluster.settle()
+
+
 def write_during_fault(tools: Tools, sites: Sites, cluster: Cluster, victim: Node, fault: str) -> list[Writer]:
     """Writes at the other two sites before, during and after the fault. Raises the first error that a tool reports."""
     # With two copies, only plain writes survive the loss of a replica.
@@ -339,6 +351,7 @@ def test_failover(tools: Tools, fault: str, rf: int) -> None:
     with distant_sites(rf, program()) as (sites, cluster):
         for victim in cluster.nodes:
             writers = write_during_fault(tools, sites, cluster, victim, fault)
+            wait_until_reconnected(cluster)
 
             counts = {key: count for writer in writers for key, count in writer.counts.items()}
             assert {key: victim.get(key, consistency="linearizable").json() for key in counts} == counts
@@ -358,15 +371,6 @@ def stall(victim: Node, others: list[Node]) -> None:
         pool.map(put, range(STALLED_WRITES))
         time.sleep(STALL_SECONDS)
         victim.send(signal.SIGCONT)
-
-
-def wait_until_reconnected(cluster: Cluster) -> None:
-    """After a short cut, the cluster looks healthy while TCP is still backing off. The next outage would then be a second fault."""
-    def all_links_work() -> bool:
-        return all(node.put(f"link-{number}", b"v", consistency="all").ok for node in cluster.nodes for number in range(8))
-
-    wait_until("every node can write to every replica", all_links_work, 60)
-    cluster.settle()
 
 
 def write_while_cut_off(sites: Sites, cluster: Cluster, victim: Node, counters: list[str]) -> list[Answer]:
