@@ -296,7 +296,7 @@ def losing(sites: Sites, node: Node, fault: str) -> Iterator[None]:
 def wait_until_reconnected(cluster: Cluster) -> None:
     """After a short cut, the cluster looks healthy while TCP is still backing off.
 
-    During that time, requests that need both of two replicas may fail, and the next outage would be a second fault.
+    During that time, requests that need every replica may fail, and the next outage would be a second fault.
     """
     def all_links_work() -> bool:
         return all(node.put(f"link-{number}", b"v", consistency="all").ok for node in cluster.nodes for number in range(8))
@@ -351,7 +351,8 @@ def test_failover(tools: Tools, fault: str, rf: int) -> None:
     with distant_sites(rf, program()) as (sites, cluster):
         for victim in cluster.nodes:
             writers = write_during_fault(tools, sites, cluster, victim, fault)
-            wait_until_reconnected(cluster)
+            if fault == "cut":
+                wait_until_reconnected(cluster)
 
             counts = {key: count for writer in writers for key, count in writer.counts.items()}
             assert {key: victim.get(key, consistency="linearizable").json() for key in counts} == counts
