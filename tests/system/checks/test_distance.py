@@ -27,6 +27,7 @@ PACKAGES = ("blocking", "js", "blocking 0.7.0", "js 0.7.0")
 TOOLS = ("curl", "cli", *PACKAGES)
 INCREMENTS_PER_CLIENT = 4
 KEYS_PER_WRITER = 6
+PARALLEL_READS = 8
 # The layout of `benches/run failover`.
 UNEVEN_ROUND_TRIPS_MS = (80, 150, 230)
 STALL_SECONDS = 0.4
@@ -264,7 +265,12 @@ class Writer:
     durations: list[float] = field(default_factory=list)
 
     def write_next(self, call: Call, prefix: str) -> None:
-        key = f"{prefix}-{self.tool}-{self.site}-{len(self.durations) % KEYS_PER_WRITER}"
+        # Each PUT gets a new key, because a later PUT to the same key would hide its loss.
+        key_number = len(self.durations)
+        if self.operation == "add":
+            key_number %= KEYS_PER_WRITER
+
+        key = f"{prefix}-{self.tool}-{self.site}-{key_number}"
         count = self.counts.get(key, 0) + 1
 
         started_at = time.monotonic()
@@ -343,6 +349,14 @@ def write_during_fault(tools: Tools, sites: Sites, cluster: Cluster, victim: Nod
     return writers
 
 
+def read_all(node: Node, keys: list[str]) -> dict[str, Any]:
+    def read(key: str) -> Any:
+        return node.get(key, consistency="linearizable").json()
+
+    with ThreadPoolExecutor(PARALLEL_READS) as pool:
+        return dict(zip(keys, pool.map(read, keys), strict=True))
+
+
 # The clients keep their default timeouts, which leave no time to spare for a busy machine.
 @pytest.mark.alone
 @pytest.mark.parametrize("fault", ["killed", "frozen", "cut"])
@@ -355,7 +369,7 @@ def test_failover(tools: Tools, fault: str, rf: int) -> None:
                 wait_until_reconnected(cluster)
 
             counts = {key: count for writer in writers for key, count in writer.counts.items()}
-            assert {key: victim.get(key, consistency="linearizable").json() for key in counts} == counts
+            assert read_all(victim, list(counts)) == counts
 
             # The first write includes the start of the client.
             slowest = max(max(writer.durations[1:]) for writer in writers)
