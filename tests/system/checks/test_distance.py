@@ -26,7 +26,7 @@ Call = Callable[[str, str, object], Any]
 PACKAGES = ("blocking", "js", "blocking 0.7.0", "js 0.7.0")
 TOOLS = ("curl", "cli", *PACKAGES)
 INCREMENTS_PER_CLIENT = 4
-KEYS_PER_WRITER = 6
+COUNTERS_PER_WRITER = 6
 PARALLEL_READS = 8
 # The layout of `benches/run failover`.
 UNEVEN_ROUND_TRIPS_MS = (80, 150, 230)
@@ -256,7 +256,7 @@ def test_linearizable_put(rf: int) -> None:
 
 @dataclass
 class Writer:
-    """Counts upward in several keys of its own, so that some of them depend on the lost site."""
+    """Increments its own counters in turn, or PUTs a new key each time, so that some writes depend on the lost site."""
 
     tool: str
     site: int
@@ -268,7 +268,7 @@ class Writer:
         # Each PUT gets a new key, because a later PUT to the same key would hide its loss.
         key_number = len(self.durations)
         if self.operation == "add":
-            key_number %= KEYS_PER_WRITER
+            key_number %= COUNTERS_PER_WRITER
 
         key = f"{prefix}-{self.tool}-{self.site}-{key_number}"
         count = self.counts.get(key, 0) + 1
@@ -329,18 +329,18 @@ def write_during_fault(tools: Tools, sites: Sites, cluster: Cluster, victim: Nod
                 client.result()
         return all(len(writer.durations) >= goal for writer, goal in zip(writers, goals, strict=True))
 
-    def wait_for_writes(per_key: int) -> None:
-        goals = [len(writer.durations) + per_key * KEYS_PER_WRITER for writer in writers]
+    def wait_for_writes(per_writer: int) -> None:
+        goals = [len(writer.durations) + per_writer for writer in writers]
         wait_until("every client makes progress", lambda: have_reached(goals), 120)
 
     with ThreadPoolExecutor(len(writers)) as pool:
         clients = [pool.submit(write, writer) for writer in writers]
         try:
-            wait_for_writes(per_key=1)
+            wait_for_writes(per_writer=COUNTERS_PER_WRITER)
             with losing(sites, victim, fault):
-                wait_for_writes(per_key=3)
+                wait_for_writes(per_writer=3 * COUNTERS_PER_WRITER)
             cluster.wait_ready()
-            wait_for_writes(per_key=1)
+            wait_for_writes(per_writer=COUNTERS_PER_WRITER)
         finally:
             is_finished.set()
 
@@ -361,7 +361,7 @@ def read_all(node: Node, keys: list[str]) -> dict[str, Any]:
 @pytest.mark.alone
 @pytest.mark.parametrize("fault", ["killed", "frozen", "cut"])
 def test_failover(tools: Tools, fault: str, rf: int) -> None:
-    """Whichever site is lost, no write that is safe to retry fails at the other two, and every count stays exact."""
+    """Whichever site is lost, no write that is safe to retry fails at the other two or is lost, and every count stays exact."""
     with distant_sites(rf, program()) as (sites, cluster):
         for victim in cluster.nodes:
             writers = write_during_fault(tools, sites, cluster, victim, fault)
