@@ -27,6 +27,7 @@ COMMITS = {
     "0.7.0": "2d9cebf",
     "0.8.0": "d5e6505",
     "0.9.0": "7628f94",
+    "0.10.0": "27e39c2",
 }
 PREVIOUS = list(COMMITS)[-1]
 BINARIES = pathlib.Path(ROOT, "target", "releases")
