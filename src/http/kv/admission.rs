@@ -13,7 +13,8 @@ use a3_types::Level;
 use a3_types::limits::{SMALL_VALUE_BYTES_MAX, transfer_time};
 use tokio::time::{Instant, timeout};
 
-use super::timeout::extend;
+use super::timeout::{Scope, default_timeout};
+use crate::http::ApiState;
 use crate::http::options::{DEFAULT_VALUE_BYTES_MAX, Options};
 use crate::http::problem::{Code, Problem};
 use crate::http::request::shares::{Requester, Share, SharedLimit};
@@ -66,69 +67,9 @@ impl AdmissionControl {
         }
     }
 
-    /// Waits for a write permit. Small writes are limited by their number, and large writes by
-    /// their total size.
-    pub(super) async fn admit_write(
-        &self,
-        client: &Requester,
-        bytes: usize,
-        level: Level,
-        timeout: Option<Duration>,
-        default_timeout: Duration,
-    ) -> Result<Permit, Problem> {
-        if bytes <= SMALL_VALUE_BYTES_MAX {
-            let default_timeout = self.extend_for_backlog(default_timeout);
-            return self.admit_small_request(client, timeout, default_timeout).await;
-        }
-
-        let mut deadline = Instant::now() + timeout.unwrap_or(LARGE_TRANSFER_ADMISSION_TIMEOUT);
-        let share = self
-            .write_bytes_limit
-            .reserve(client, bytes, deadline)
-            .await
-            .ok_or_else(no_permit_problem)?;
-        let default_timeout = self.extend_for_backlog(default_timeout);
-        if timeout.is_none() {
-            deadline = Instant::now() + default_timeout;
-        }
-
-        // At level `all`, one unresponsive member stalls every write, so release the reservation
-        // sooner.
-        let hold_time = if level == Level::All { default_timeout / 4 } else { default_timeout };
-        Ok(Permit { deadline, _operations: None, byte_reservation: Some((share, hold_time)) })
-    }
-
-    /// Waits for a permit to run a batch whose body is `bytes` long.
-    pub(super) async fn admit_batch(
-        &self,
-        client: &Requester,
-        bytes: usize,
-        timeout: Option<Duration>,
-        default_timeout: Duration,
-    ) -> Result<Permit, Problem> {
-        let mut deadline = Instant::now() + timeout.unwrap_or(LARGE_TRANSFER_ADMISSION_TIMEOUT);
-        let mut large_write = None;
-        if bytes > SMALL_VALUE_BYTES_MAX {
-            let share = self
-                .write_bytes_limit
-                .reserve(client, bytes, deadline)
-                .await
-                .ok_or_else(no_permit_problem)?;
-            large_write = Some((share, self.extend_for_backlog(self.batch_hold_time)));
-        }
-
-        // Estimate the number of operations from the body's size. Parsing the batch now would tie
-        // up more memory during the wait for a permit.
-        let concurrency = (bytes / OPERATION_BYTES_MIN).clamp(1, CONCURRENT_KEYS);
-        let share = self
-            .batch_operation_limit
-            .reserve(client, concurrency, deadline)
-            .await
-            .ok_or_else(no_permit_problem)?;
-        if timeout.is_none() {
-            deadline = Instant::now() + self.extend_for_backlog(default_timeout);
-        }
-        Ok(Permit { deadline, _operations: Some(share), byte_reservation: large_write })
+    /// Returns the size of the large writes in progress.
+    pub(super) fn backlog_bytes(&self) -> usize {
+        self.write_bytes_limit.used()
     }
 
     /// Counts a write that needs no permit among those in progress, if it is large. Other writes
@@ -141,35 +82,75 @@ impl AdmissionControl {
         (bytes > SMALL_VALUE_BYTES_MAX).then(|| self.write_bytes_limit.force_take(client, bytes))
     }
 
-    /// Extends a write's timeout, because the disks may first have to finish all the large writes
-    /// that are in progress.
-    fn extend_for_backlog(&self, timeout: Duration) -> Duration {
-        extend(timeout, transfer_time(self.write_bytes_limit.used()))
+    /// Returns the limit that counts a request's operations, and their number.
+    fn operations_of(&self, scope: Scope<'_>) -> Option<(&Arc<SharedLimit>, usize)> {
+        match scope {
+            Scope::Write { bytes, .. } if bytes > SMALL_VALUE_BYTES_MAX => None,
+            // Estimate the number from the body's size. Parsing the batch now would tie up more
+            // memory during the wait for a permit.
+            Scope::Batch { bytes } => {
+                let concurrency = (bytes / OPERATION_BYTES_MIN).clamp(1, CONCURRENT_KEYS);
+                Some((&self.batch_operation_limit, concurrency))
+            }
+            _ => Some((&self.operation_limit, 1)),
+        }
     }
 
-    /// Waits for the permit of a read or a small write. Time spent waiting counts toward the
-    /// request's `timeout`, if any.
-    pub(super) async fn admit_small_request(
-        &self,
-        client: &Requester,
-        timeout: Option<Duration>,
-        default_timeout: Duration,
-    ) -> Result<Permit, Problem> {
-        let mut deadline = Instant::now() + timeout.unwrap_or(default_timeout);
-        if let Some(share) = self.operation_limit.try_take(client, 1) {
-            return Ok(Permit { deadline, _operations: Some(share), byte_reservation: None });
+    /// Returns how long a large write may keep its bytes reserved.
+    fn hold_time(&self, scope: Scope<'_>, default_timeout: Duration) -> Duration {
+        match scope {
+            Scope::Batch { .. } => self.batch_hold_time + transfer_time(self.backlog_bytes()),
+            // At level `all`, one unresponsive member stalls every write.
+            Scope::Write { level: Level::All, .. } => default_timeout / 4,
+            _ => default_timeout,
         }
-
-        let share = self
-            .operation_limit
-            .reserve(client, 1, deadline)
-            .await
-            .ok_or_else(no_permit_problem)?;
-        if timeout.is_none() {
-            deadline = Instant::now() + default_timeout;
-        }
-        Ok(Permit { deadline, _operations: Some(share), byte_reservation: None })
     }
+}
+
+/// Waits for a request's permit. Large writes are limited by their total size, and other operations
+/// by their number. Time spent waiting counts toward the request's own `timeout`, if any.
+pub(super) async fn admit(
+    api: &ApiState,
+    client: &Requester,
+    scope: Scope<'_>,
+    timeout: Option<Duration>,
+) -> Result<Permit, Problem> {
+    let admission = &api.admission;
+    let large_bytes = match scope {
+        Scope::Write { bytes, .. } | Scope::Batch { bytes } => {
+            (bytes > SMALL_VALUE_BYTES_MAX).then_some(bytes)
+        }
+        Scope::Read { .. } | Scope::Lookup => None,
+    };
+
+    let mut default = default_timeout(api, scope);
+    let is_bulky = large_bytes.is_some() || matches!(scope, Scope::Batch { .. });
+    let queue_timeout = if is_bulky { LARGE_TRANSFER_ADMISSION_TIMEOUT } else { default };
+    let queue_deadline = Instant::now() + timeout.unwrap_or(queue_timeout);
+
+    let mut byte_reservation = None;
+    if let Some(bytes) = large_bytes {
+        let share = reserve(&admission.write_bytes_limit, client, bytes, queue_deadline).await?;
+        default = default_timeout(api, scope);
+        byte_reservation = Some((share, admission.hold_time(scope, default)));
+    }
+
+    let mut operations = None;
+    if let Some((limit, count)) = admission.operations_of(scope) {
+        operations = Some(reserve(limit, client, count, queue_deadline).await?);
+    }
+
+    let deadline = if timeout.is_some() { queue_deadline } else { Instant::now() + default };
+    Ok(Permit { deadline, _operations: operations, byte_reservation })
+}
+
+async fn reserve(
+    limit: &Arc<SharedLimit>,
+    client: &Requester,
+    amount: usize,
+    deadline: Instant,
+) -> Result<Share, Problem> {
+    limit.reserve(client, amount, deadline).await.ok_or_else(no_permit_problem)
 }
 
 pub(super) fn no_permit_problem() -> Problem {

@@ -13,7 +13,7 @@ use axum::response::Response;
 use tokio::time::Instant;
 
 use super::GetParameters;
-use super::admission::LARGE_TRANSFER_ADMISSION_TIMEOUT;
+use super::admission::{LARGE_TRANSFER_ADMISSION_TIMEOUT, admit};
 use super::recording::RecordedOperation;
 use super::timeout::{Scope, default_timeout};
 use super::watch::WatchPermit;
@@ -175,8 +175,8 @@ async fn read_with_permit(
     get: Get,
     timeout: Option<Duration>,
 ) -> Result<ReadResult, Problem> {
-    let default = default_timeout(api, Scope::Read { key: &get.key, level: get.level });
-    let permit = api.admission.admit_small_request(client, timeout, default).await?;
+    let scope = Scope::Read { key: &get.key, level: get.level };
+    let permit = admit(api, client, scope, timeout).await?;
 
     let extended_deadline = get.deadline;
     let get = Get { deadline: permit.deadline, ..get };

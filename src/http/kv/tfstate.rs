@@ -31,8 +31,9 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use super::GetParameters;
+use super::admission::admit;
 use super::read::{look_up, read_value};
-use super::timeout::{Scope, default_timeout};
+use super::timeout::Scope;
 use super::write::execute_write;
 use crate::http::problem::{Code, Problem};
 use crate::http::request::body::reject_content_encoding;
@@ -285,11 +286,7 @@ impl<'a> TerraformState<'a> {
     ) -> Result<Option<Receipt>, Problem> {
         let edit = Edit::Write(content);
         let scope = Scope::Write { key, level: Level::Linearizable, bytes: edit.size() };
-        let default = default_timeout(self.api, scope);
-        let admission = &self.api.admission;
-        let permit = admission
-            .admit_write(&self.client, edit.size(), Level::Linearizable, STEP_TIMEOUT, default)
-            .await?;
+        let permit = admit(self.api, &self.client, scope, STEP_TIMEOUT).await?;
 
         let key = key.clone();
         let condition = version_condition(expected);

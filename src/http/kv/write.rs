@@ -15,6 +15,7 @@ use axum::http::request::Parts;
 use axum::response::Response;
 use tokio::time::Instant;
 
+use super::admission::admit;
 use super::read::look_up;
 use super::recording::RecordedOperation;
 use super::timeout::{Scope, default_timeout};
@@ -51,9 +52,7 @@ impl WriteRequest<'_> {
         let level = level.unwrap_or_default();
         let client = Requester::from_extensions(&parts.extensions);
 
-        let default = default_timeout(api, self.scope(level));
-        let permit =
-            api.admission.admit_write(&client, self.edit.size(), level, timeout, default).await?;
+        let permit = admit(api, &client, self.scope(level), timeout).await?;
         let deadline = attempt_deadline(&api.node, &parts.headers, permit.deadline)?;
 
         let mut write = self.into_write(&api.default_ttls, level, permit.deadline);

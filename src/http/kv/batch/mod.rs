@@ -24,8 +24,9 @@ use serde_json::value::RawValue;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
+use crate::http::kv::admission::admit;
 use crate::http::kv::recording::RecordedOperation;
-use crate::http::kv::timeout::{Scope, default_timeout};
+use crate::http::kv::timeout::Scope;
 use crate::http::problem::{Code, Problem};
 use crate::http::request::deadline::attempt_deadline;
 use crate::http::request::digest::check_digests;
@@ -97,9 +98,8 @@ async fn batch(State(api): Api, request: Request) -> Result<Response, Problem> {
     let buffered = api.body_budget.read_batch(&client, body).await?;
     check_digests(&parts.headers, &buffered.bytes).await?;
 
-    let default = default_timeout(&api, Scope::Batch);
-    let body_bytes = buffered.bytes.len();
-    let permit = api.admission.admit_batch(&client, body_bytes, params.timeout, default).await?;
+    let scope = Scope::Batch { bytes: buffered.bytes.len() };
+    let permit = admit(&api, &client, scope, params.timeout).await?;
 
     let values = parse_batch(&buffered.bytes)?;
     let deadline = attempt_deadline(&api.node, &parts.headers, permit.deadline)?;
