@@ -299,3 +299,18 @@ async fn full_log_of_a_binary_value_fits_into_a_reply() {
     assert_eq!(timeline.events[0].kind, EventKind::Gap);
     assert_eq!(timeline.events[1].kind, EventKind::Stored);
 }
+
+#[tokio::test]
+async fn timeline_waits_for_a_slow_commit_instead_of_omitting_later_requests() {
+    let recording = Recording::new();
+    recording.n2.before_commit(&change(1, b"v"));
+    recording.run(PUT, 1);
+    let slow_sync = async {
+        tokio::time::sleep(std::time::Duration::from_millis(100)).await;
+        recording.n2.after_commit();
+    };
+
+    let (during_commit, ()) = tokio::join!(recording.timeline(), slow_sync);
+
+    assert_eq!(during_commit.events.len(), recording.timeline().await.events.len());
+}

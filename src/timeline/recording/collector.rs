@@ -84,12 +84,14 @@ impl Collector {
         self.0.lock().history.set_faults(active, now());
     }
 
-    /// Waits until `nodes` have reported everything that they observed before this call, or until
-    /// the wait times out. Returns the time at which the call began.
+    /// Waits until `nodes` have reported everything that they observed before this call and have
+    /// finished the commits that it includes, or until the wait times out. Returns the time at
+    /// which the call began.
     pub async fn catch_up(&self, nodes: &[NodeNum]) -> Moment {
         let requested_at = now();
         let is_behind = |stream: &NodeStream| {
-            nodes.contains(&stream.node) && stream.caught_up_to < requested_at
+            nodes.contains(&stream.node)
+                && (stream.caught_up_to < requested_at || stream.is_about_to_commit(requested_at))
         };
         for stream in self.0.lock().streams.values().filter(|stream| is_behind(stream)) {
             // If this fails, the node has either exited or already has a flush request pending.
@@ -245,6 +247,13 @@ impl CollectorState {
 }
 
 impl NodeStream {
+    /// Whether a commit that began shortly before `moment` is unfinished. An older one is stuck.
+    fn is_about_to_commit(&self, moment: Moment) -> bool {
+        let stuck_before = moment.saturating_sub(CATCH_UP_TIMEOUT.as_nanos() as Moment);
+        let first_change = self.uncommitted_changes().next();
+        first_change.is_some_and(|(_, change)| (stuck_before..moment).contains(&change.at))
+    }
+
     /// Returns the uncommitted changes with their keys.
     fn uncommitted_changes(&self) -> impl Iterator<Item = (&[u8], LogEntry<'_>)> {
         self.uncommitted.iter().filter_map(|frame| match postcard::take_from_bytes(frame) {
