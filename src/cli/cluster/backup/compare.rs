@@ -288,6 +288,17 @@ impl<'a> Comparison<'a> {
         Ok(difference)
     }
 
+    /// Forgets the matches beyond the first `same_before`, and returns their number.
+    pub(super) fn take_matches_beyond(&mut self, same_before: u64) -> u64 {
+        let new_matches = self.differences.same.saturating_sub(same_before);
+        self.differences.same -= new_matches;
+        new_matches
+    }
+
+    pub(super) fn match_count(&self) -> u64 {
+        self.differences.same
+    }
+
     pub(super) fn into_differences(self) -> Differences {
         self.differences
     }

@@ -341,15 +341,20 @@ impl Restore<'_> {
         comparison: &mut Comparison<'_>,
     ) -> Result<ImportBody, CliError> {
         // Each attempt compares the part with the cluster again, so that a retry skips the keys
-        // that an earlier attempt already wrote.
+        // that an earlier attempt already wrote. They count as stored rather than as unchanged.
+        let mut first_match_count = None;
         let attempt = async || {
             let mut advanced = comparison.clone();
             let lines = self.lines_to_import(part, &mut advanced).await?;
-            let result = if lines.is_empty() {
+            let same_before = *first_match_count.get_or_insert(advanced.match_count());
+            let stored_earlier = advanced.take_matches_beyond(same_before);
+
+            let mut result = if lines.is_empty() {
                 ImportBody::default()
             } else {
                 import(self.host, self.import_path(), part.stream(lines)).await?
             };
+            result.stored += stored_earlier;
             Ok((result, advanced))
         };
 
