@@ -314,8 +314,9 @@ settings! {
 
     REQUEST_TIMEOUT: SettingKind::Duration { min_ms: 50, max_ms: MINUTE },
         SettingDefault::Text("1s"),
-        "Timeout for requests that do not specify ?timeout=. It is extended if the nodes are \
-         far apart.";
+        "Timeout for requests that do not specify ?timeout=. From 1s on, they wait up to 4s \
+         longer for nodes that are slow but alive. Distance and high size limits extend it: with \
+         a 64MiB prefix, a PUT of any key can take 9s to fail.";
 
     CORS_ORIGINS: SettingKind::Origins, SettingDefault::Text(""),
         "Comma-separated origins that may call the REST API from a browser, such as \

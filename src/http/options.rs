@@ -68,7 +68,7 @@ pub struct Options {
     /// shutdown, before the listener closes.
     pub farewell: Duration,
     /// How long requests in progress may take to finish once the `farewell` period is over. By
-    /// default, the whole shutdown takes less than 10 s.
+    /// default, this exceeds their timeout and patience, and the whole shutdown takes under 10 s.
     pub grace: Duration,
     /// The connection to the `a3 dev` process that started this node. If unset, `/dev` is not
     /// served.
@@ -96,7 +96,7 @@ impl Default for Options {
             tokens: None,
             allows_plain: false,
             farewell: Duration::from_millis(500),
-            grace: Duration::from_secs(5),
+            grace: Duration::from_secs(6),
             dev: None,
         }
     }

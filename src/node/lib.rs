@@ -44,8 +44,9 @@ use a3_ports::metrics::Metric;
 use a3_ports::{
     Deliveries, Header, NodeState, PeerError, PeerHandler, PeerReply, PeerRequest, StoreError,
 };
+use a3_protocol::peers::patience::Timeout;
 use a3_protocol::topology::bootstrap::JoinMode;
-use a3_types::{ClusterId, Hlc, Identity, InstanceId, Level, NodeNum, Topology};
+use a3_types::{ClusterId, Hlc, Identity, InstanceId, Level, NodeNum, ProposalTimeout, Topology};
 use futures_util::future::{BoxFuture, join};
 use tokio::time::Instant;
 use tracing::Instrument as _;
@@ -411,7 +412,12 @@ impl PeerHandler for Node {
 
                     let span = trace::span(trace.as_deref());
                     let trace = trace::child_of(&span, trace);
-                    let timeout = Duration::from_millis(timeout_ms);
+                    let ProposalTimeout { timeout_ms, patience_ms } =
+                        ProposalTimeout::unpack(timeout_ms);
+                    let timeout = Timeout {
+                        duration: Duration::from_millis(timeout_ms.into()),
+                        patience: Duration::from_millis(patience_ms.into()),
+                    };
                     let reply = self.conditional.serve_proposal(*proposal, followers, timeout);
                     let recorder = wants_steps.then(|| trace::Recorder::new(self.parts.me));
                     trace::with_recorder(trace, recorder, reply).instrument(span).await

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use a3_ports::{Backup, BackupError};
+use a3_protocol::peers::patience::Timeout;
 use a3_protocol::topology::change::TopologyRequest;
 use a3_types::{Degradation, Epoch, InstanceId, Key, Level, NodeNum, Topology};
 use bytes::Bytes;
@@ -21,6 +22,7 @@ use super::kv::request::{
 #[cfg(doc)]
 use super::listing::Lister;
 use super::listing::{KeyPage, ListRequest, ListingFailure};
+use super::shared::deadline::Deadline;
 use super::topology::change::ChangeFailure;
 use super::topology::consensus::recover::RecoveryFailure;
 use super::topology::views::{ChangeView, PlanView, RecoveryView};
@@ -50,19 +52,35 @@ impl Node {
         get: Get,
         begin_wait: impl FnOnce() -> Instant,
     ) -> Result<ReadResult, Failure> {
-        let read = |deadline| self.get_once(Get { deadline, ..get.clone() });
+        self.get_patiently(get, Duration::ZERO, begin_wait).await
+    }
+
+    /// Like [`Self::get_with_backpressure`], but waits `patience` beyond the read's deadline for
+    /// nodes that are not silent.
+    ///
+    /// # Errors
+    /// See [`Self::get`].
+    pub async fn get_patiently(
+        &self,
+        get: Get,
+        patience: Duration,
+        begin_wait: impl FnOnce() -> Instant,
+    ) -> Result<ReadResult, Failure> {
+        let read = |Deadline { at, patience }| {
+            self.get_once(Get { deadline: at, ..get.clone() }, patience)
+        };
         self.coordinator
             .backpressure
-            .read(read, get.deadline, begin_wait)
+            .read(read, Deadline { at: get.deadline, patience }, begin_wait)
             .await
             .map_err(|failure| self.with_replica_downtime(failure))
     }
 
-    async fn get_once(&self, get: Get) -> Result<ReadResult, Failure> {
+    async fn get_once(&self, get: Get, patience: Duration) -> Result<ReadResult, Failure> {
         match get.level {
             // Boxed to keep the future small for reads at other levels.
-            Level::Linearizable => Box::pin(self.conditional.get(get)).await,
-            _ => self.coordinator.get(get).await,
+            Level::Linearizable => Box::pin(self.conditional.get_patiently(get, patience)).await,
+            _ => self.coordinator.get_patiently(get, patience).await,
         }
     }
 
@@ -73,8 +91,7 @@ impl Node {
     /// joined. A clock that has not been compared with its peers could be far ahead, and would
     /// produce a write that cannot be overwritten.
     pub async fn put(&self, put: Put) -> Result<Receipt, Failure> {
-        self.check_joined(put.level)?;
-        self.coordinator.put(put).await.map_err(|failure| self.with_replica_downtime(failure))
+        self.write(Write::Plain(put)).await
     }
 
     /// Writes a key if a condition holds, and at most once per `Idempotency-Key`; see
@@ -83,8 +100,7 @@ impl Node {
     /// # Errors
     /// Besides the proposer's errors, it returns [`FailureKind::NotReady`] like [`Self::put`].
     pub async fn put_if(&self, put: ConditionalPut) -> Result<Receipt, Failure> {
-        self.check_joined(Level::Linearizable)?;
-        self.conditional.put(put).await.map_err(|failure| self.with_replica_downtime(failure))
+        self.write(Write::Conditional(put)).await
     }
 
     /// Returns this node's number and the best home replica for a request: the nearest one for a
@@ -122,7 +138,7 @@ impl Node {
     pub async fn list(
         &self,
         request: ListRequest,
-        deadline: Instant,
+        deadline: impl Into<Deadline>,
     ) -> Result<KeyPage, ListingFailure> {
         self.lister.list_page(request, deadline).await
     }
@@ -162,13 +178,17 @@ impl Node {
     pub async fn long_poll(
         &self,
         get: Get,
-        timeout: Duration,
+        timeout: impl Into<Timeout>,
         is_new: impl Fn(&ReadResult) -> bool,
         deadline: Instant,
     ) -> Result<ReadResult, Failure> {
-        let read = || self.get(Get { deadline: Instant::now() + timeout, ..get.clone() });
+        let Timeout { duration, patience } = timeout.into();
+        let read = || {
+            let deadline = Instant::now() + duration;
+            self.get_patiently(Get { deadline, ..get.clone() }, patience, move || deadline)
+        };
         self.watches
-            .long_poll(&get.key, deadline, timeout, is_new, || self.is_stopping(), read)
+            .long_poll(&get.key, deadline, duration, is_new, || self.is_stopping(), read)
             .await
     }
 
@@ -177,11 +197,31 @@ impl Node {
     /// # Errors
     /// See [`Self::put`] and [`Self::put_if`].
     pub async fn write(&self, write: Write) -> Result<Receipt, Failure> {
-        match write {
-            Write::Plain(put) => self.put(put).await,
-            // Boxed, so that the futures of plain writes stay small.
-            Write::Conditional(put) => Box::pin(self.put_if(put)).await,
-        }
+        self.write_patiently(write, Duration::ZERO).await
+    }
+
+    /// Like [`Self::write`], but waits `patience` beyond the write's deadline for nodes that are
+    /// not silent.
+    ///
+    /// # Errors
+    /// See [`Self::put`] and [`Self::put_if`].
+    pub async fn write_patiently(
+        &self,
+        write: Write,
+        patience: Duration,
+    ) -> Result<Receipt, Failure> {
+        let result = match write {
+            Write::Plain(put) => {
+                self.check_joined(put.level)?;
+                self.coordinator.put_retryable(put, patience, &mut None).await
+            }
+            Write::Conditional(put) => {
+                self.check_joined(Level::Linearizable)?;
+                // Boxed, so that the futures of plain writes stay small.
+                Box::pin(self.conditional.put_patiently(put, patience)).await
+            }
+        };
+        result.map_err(|failure| self.with_replica_downtime(failure))
     }
 
     /// Returns a verified copy of this node's whole database. A node that is being rebuilt or has

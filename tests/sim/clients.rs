@@ -7,8 +7,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use a3_node::Node;
-use a3_node::kv::request::{ConditionalPut, Edit, Get, NewContent, Put, ReadPurpose};
+use a3_node::kv::request::{ConditionalPut, Edit, Get, NewContent, Put, ReadPurpose, Write};
 use a3_ports::{Entropy, Spawn};
+use a3_protocol::peers::patience::patience_for;
 use a3_types::{Key, Level, Ttl, Version};
 use futures_util::FutureExt;
 use parking_lot::Mutex;
@@ -274,11 +275,12 @@ pub(crate) async fn send_recorded(
 pub(crate) async fn send_unrecorded(world: &World, index: usize, request: Request) -> Response {
     let Some((node, process)) = world.machines[index].node() else { return Response::Died };
     let request_timeout = world.request_timeout + sites::allowance(world, &node);
-    let work = perform(node, request, request_timeout).boxed();
+    let patience = patience_for(world.request_timeout);
+    let work = perform(node, request, request_timeout, patience).boxed();
     let (sender, receiver) = oneshot::channel();
     process.spawn(async move { drop(sender.send(work.await)) }.boxed());
 
-    match timeout(request_timeout + RESPONSE_MARGIN, receiver).await {
+    match timeout(request_timeout + patience + RESPONSE_MARGIN, receiver).await {
         Ok(Ok(response)) if process.is_alive() => response,
         Err(_) if !process.was_suspended() => Response::Stuck,
         _ => Response::Died,
@@ -338,12 +340,18 @@ pub(crate) async fn record_operation(
     response
 }
 
-async fn perform(node: Arc<Node>, request: Request, timeout: Duration) -> Response {
+async fn perform(
+    node: Arc<Node>,
+    request: Request,
+    timeout: Duration,
+    patience: Duration,
+) -> Response {
     let deadline = Instant::now() + timeout;
     let Request { key, level, action, conditional } = request.clone();
     let edit = match action {
         Action::Get => {
-            let found = node.get(Get { key, level, deadline, purpose: ReadPurpose::Value }).await;
+            let get = Get { key, level, deadline, purpose: ReadPurpose::Value };
+            let found = node.get_patiently(get, patience, || deadline).await;
             return found.map_or_else(Response::Failed, |found| Response::found(&found));
         }
         Action::Put(text) => Edit::Write(NewContent::value(text)),
@@ -356,16 +364,16 @@ async fn perform(node: Arc<Node>, request: Request, timeout: Duration) -> Respon
         Action::Delete => Edit::Write(NewContent::Tombstone),
     };
 
-    let written = match (conditional, edit) {
+    let write = match (conditional, edit) {
         (None, Edit::Touch { .. } | Edit::Update { .. }) => {
             unreachable!("touches and updates are always conditional")
         }
-        (None, Edit::Write(content)) => node.put(Put { key, content, level, deadline }).await,
+        (None, Edit::Write(content)) => Write::Plain(Put { key, content, level, deadline }),
         (Some(Conditional { precondition, .. }), edit) => {
             let idempotency = request.idempotency_id();
             let condition = precondition.condition();
-            node.put_if(ConditionalPut { key, condition, edit, idempotency, deadline }).await
+            Write::Conditional(ConditionalPut { key, condition, edit, idempotency, deadline })
         }
     };
-    written.map_or_else(Response::Failed, Response::Wrote)
+    node.write_patiently(write, patience).await.map_or_else(Response::Failed, Response::Wrote)
 }

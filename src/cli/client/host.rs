@@ -226,8 +226,8 @@ struct HostOptions {
     /// `a3 dev` cluster].
     #[arg(long, global = true, env = "A3_HOST", value_name = "HOST,...")]
     host: Option<Host>,
-    /// Request timeout, such as 500ms [default: the node's REQUEST_TIMEOUT, or more between distant
-    /// nodes]. If the node does not respond at all, the command gives up one second later.
+    /// Request timeout, such as 500ms [default: the node's REQUEST_TIMEOUT, or more for slow or
+    /// distant nodes]. If the node does not respond at all, the command gives up one second later.
     #[arg(long, global = true, value_name = "TIME", value_parser = parse_duration_arg)]
     timeout: Option<Duration>,
 }

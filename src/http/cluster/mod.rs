@@ -144,7 +144,7 @@ async fn placement(State(api): Api, request: Parts) -> Result<Json<PlacementRepo
 /// Reads the key's copy from each home replica that replies. Uses consistency level `one` to avoid
 /// triggering read repair.
 async fn read_copies(api: &ApiState, key: Key) -> Vec<CopyBody> {
-    let deadline = Instant::now() + default_timeout(api, Scope::Lookup);
+    let deadline = Instant::now() + default_timeout(api, Scope::Lookup).duration;
     let get = Get { key, level: Level::One, deadline, purpose: ReadPurpose::CompareCopies };
     let Ok(read) = api.node.get(get).await else { return Vec::new() };
 

@@ -7,6 +7,7 @@ use std::io;
 use std::time::Duration;
 
 use a3_node::listing::{KeyPage, ListRequest, ListedKey};
+use a3_protocol::peers::patience::Timeout;
 use a3_types::SlotSet;
 use a3_types::limits::LISTING_ITEMS_MAX;
 use axum::extract::State;
@@ -28,8 +29,10 @@ use crate::http::request::shares::Requester;
 use crate::rest::records::{ErrorLine, ExportEndBody, ExportEndLine, ExportLineBody, RecordLine};
 
 /// A failed page is retried for about as long as it takes a member to restart.
-const PAGE_TIMEOUTS: PageTimeouts =
-    PageTimeouts { per_page: Duration::from_secs(10), retry_window: Duration::from_secs(10) };
+const PAGE_TIMEOUTS: PageTimeouts = PageTimeouts {
+    per_page: Timeout { duration: Duration::from_secs(10), patience: Duration::ZERO },
+    retry_window: Duration::from_secs(10),
+};
 
 /// With `?part`, the export finishes the current page and stops once it has sent this many keys or
 /// `BYTES_PER_PART` bytes.

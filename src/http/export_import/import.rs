@@ -38,7 +38,7 @@ use crate::http::problem::{Code, Problem};
 use crate::http::request::parameter::{FLAG, PREFIX};
 use crate::http::request::query::parameters;
 use crate::http::request::sender::TokenHolder;
-use crate::http::request::shares::{Requester, Share};
+use crate::http::request::shares::Requester;
 use crate::http::response::failure::{FailedOperation, failure_problem};
 use crate::http::{Api, ApiState};
 use crate::rest::problem::ImportBody;
@@ -161,8 +161,6 @@ pub(super) async fn import(State(api): Api, request: Request) -> Result<Json<Imp
         tally: &tally,
         at_eof: false,
         long_line_memory: LongLineMemory::new(&client, normal_line_bytes),
-        announced_write: None,
-        client,
     };
 
     let new_writes = match (params.if_absent, params.linearizable) {
@@ -171,7 +169,7 @@ pub(super) async fn import(State(api): Api, request: Request) -> Result<Json<Imp
         _ => WriteMode::Quorum,
     };
     let attempt = match new_writes {
-        // Only a retry takes a conditional write away from a proposer that hangs.
+        // With two copies, only a retry takes a conditional write away from a proposer that hangs.
         WriteMode::IfAbsent => api.request_timeout,
         WriteMode::Quorum | WriteMode::Linearizable => api.request_timeout.max(ATTEMPT_TIMEOUT_MIN),
     };
@@ -218,7 +216,7 @@ fn import_response(
     let (problem, stopped_at) = match error {
         ImportError::Source(problem) => (problem, None),
         ImportError::Line { number, failure } => {
-            let problem = failure_problem(FailedOperation::Import, failure)
+            let problem = failure_problem(FailedOperation::Import, failure, None)
                 .with_context(&format!("failed to write line {number}"));
             (problem, Some(number))
         }
@@ -263,9 +261,6 @@ struct ImportSource<'a> {
     tally: &'a Mutex<ImportTally>,
     at_eof: bool,
     long_line_memory: LongLineMemory,
-    /// The last line, if it is large. The next one is requested only when little is left to write.
-    announced_write: Option<Share>,
-    client: Requester,
 }
 
 impl ImportSource<'_> {
@@ -274,12 +269,9 @@ impl ImportSource<'_> {
     /// # Errors
     /// Fails if the rest of the body cannot be read.
     async fn next_line(&mut self) -> Result<Option<ImportLine>, Problem> {
-        self.announced_write = None;
         loop {
             while let Some((number, fields)) = self.records.next_record(self.at_eof) {
                 if let Some(line) = self.parse_line(number, fields) {
-                    self.announced_write =
-                        self.api.admission.announce_write(&self.client, line.bytes());
                     return Ok(Some(line));
                 }
             }

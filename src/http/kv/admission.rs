@@ -9,6 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use a3_node::kv::batch::CONCURRENT_KEYS;
+use a3_node::shared::deadline::Deadline;
+use a3_protocol::peers::patience::Timeout;
 use a3_types::Level;
 use a3_types::limits::{SMALL_VALUE_BYTES_MAX, transfer_time};
 use tokio::time::{Instant, timeout};
@@ -35,7 +37,9 @@ pub(in crate::http) struct AdmissionControl {
 
 /// Permission to run one operation. Dropping it frees the capacity.
 pub(super) struct Permit {
-    pub(super) deadline: Instant,
+    /// When the request's timeout began.
+    started_at: Instant,
+    pub(super) deadline: Deadline,
     _operations: Option<Share>,
     /// For a large write, the bytes reserved from `write_bytes_limit`, and how long they may
     /// stay reserved.
@@ -43,6 +47,11 @@ pub(super) struct Permit {
 }
 
 impl Permit {
+    /// Returns the timeout that applies, for error messages.
+    pub(super) fn timeout(&self) -> Timeout {
+        Timeout { duration: self.deadline.at - self.started_at, patience: self.deadline.patience }
+    }
+
     /// Runs a write. A large write that takes unusually long is probably waiting for an
     /// unresponsive member, so its reservation is released early to let the next write start.
     pub(super) async fn run<T>(mut self, write: impl Future<Output = T>) -> T {
@@ -67,21 +76,6 @@ impl AdmissionControl {
         }
     }
 
-    /// Returns the size of the large writes in progress.
-    pub(super) fn backlog_bytes(&self) -> usize {
-        self.write_bytes_limit.used()
-    }
-
-    /// Counts a write that needs no permit among those in progress, if it is large. Other writes
-    /// may have to wait for it.
-    pub(in crate::http) fn announce_write(
-        &self,
-        client: &Requester,
-        bytes: usize,
-    ) -> Option<Share> {
-        (bytes > SMALL_VALUE_BYTES_MAX).then(|| self.write_bytes_limit.force_take(client, bytes))
-    }
-
     /// Returns the limit that counts a request's operations, and their number.
     fn operations_of(&self, scope: Scope<'_>) -> Option<(&Arc<SharedLimit>, usize)> {
         match scope {
@@ -96,13 +90,15 @@ impl AdmissionControl {
         }
     }
 
-    /// Returns how long a large write may keep its bytes reserved.
+    /// Returns how long a large write may keep its bytes reserved. The disks may first have to
+    /// finish all the large writes that are in progress.
     fn hold_time(&self, scope: Scope<'_>, default_timeout: Duration) -> Duration {
+        let backlog = transfer_time(self.write_bytes_limit.used());
         match scope {
-            Scope::Batch { .. } => self.batch_hold_time + transfer_time(self.backlog_bytes()),
+            Scope::Batch { .. } => self.batch_hold_time + backlog,
             // At level `all`, one unresponsive member stalls every write.
-            Scope::Write { level: Level::All, .. } => default_timeout / 4,
-            _ => default_timeout,
+            Scope::Write { level: Level::All, .. } => (default_timeout + backlog) / 4,
+            _ => default_timeout + backlog,
         }
     }
 }
@@ -123,16 +119,16 @@ pub(super) async fn admit(
         Scope::Read { .. } | Scope::Lookup => None,
     };
 
-    let mut default = default_timeout(api, scope);
+    let default = default_timeout(api, scope);
     let is_bulky = large_bytes.is_some() || matches!(scope, Scope::Batch { .. });
-    let queue_timeout = if is_bulky { LARGE_TRANSFER_ADMISSION_TIMEOUT } else { default };
-    let queue_deadline = Instant::now() + timeout.unwrap_or(queue_timeout);
+    let queue_timeout = if is_bulky { LARGE_TRANSFER_ADMISSION_TIMEOUT } else { default.duration };
+    let arrived_at = Instant::now();
+    let queue_deadline = arrived_at + timeout.unwrap_or(queue_timeout);
 
     let mut byte_reservation = None;
     if let Some(bytes) = large_bytes {
         let share = reserve(&admission.write_bytes_limit, client, bytes, queue_deadline).await?;
-        default = default_timeout(api, scope);
-        byte_reservation = Some((share, admission.hold_time(scope, default)));
+        byte_reservation = Some((share, admission.hold_time(scope, default.duration)));
     }
 
     let mut operations = None;
@@ -140,8 +136,9 @@ pub(super) async fn admit(
         operations = Some(reserve(limit, client, count, queue_deadline).await?);
     }
 
-    let deadline = if timeout.is_some() { queue_deadline } else { Instant::now() + default };
-    Ok(Permit { deadline, _operations: operations, byte_reservation })
+    let started_at = if timeout.is_some() { arrived_at } else { Instant::now() };
+    let deadline = timeout.map_or(default, Timeout::from).starting_at(started_at);
+    Ok(Permit { started_at, deadline, _operations: operations, byte_reservation })
 }
 
 async fn reserve(

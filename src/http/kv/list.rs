@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use a3_node::listing::{KeyPage, ListRequest};
 use a3_protocol::listing::position_after;
+use a3_protocol::peers::patience::Timeout;
 use a3_types::Key;
 use a3_types::limits::{DELIMITER_BYTES_MAX, KEY_BYTES_MAX, LISTING_ITEMS_MAX};
 use axum::extract::State;
@@ -136,7 +137,7 @@ async fn list(
 ) -> Result<Response, Problem> {
     let is_stream = prefers(&headers, NDJSON, "application/json");
     let (request, timeout) = parse_list_request(&uri, is_stream)?;
-    let timeout = timeout.unwrap_or_else(|| default_timeout(&api, Scope::Lookup));
+    let timeout = timeout.map_or_else(|| default_timeout(&api, Scope::Lookup), Timeout::from);
 
     if is_stream {
         let writer = ListingWriter(ListingEndBody { strict: true, ..ListingEndBody::default() });
@@ -145,7 +146,7 @@ async fn list(
     }
 
     let reader = PageReader { api, client, request, timeout };
-    let (page, memory) = reader.read(timeout).await?;
+    let (page, memory) = reader.read(timeout.duration).await?;
     let response = page_response(&reader.request, &page, memory.bytes);
     Ok(memory.attach_to(response).await)
 }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use a3_node::listing::{KeyPage, ListRequest, ListedKey};
+use a3_protocol::peers::patience::Timeout;
 use a3_types::limits::{VALUE_BYTES_CEILING, transfer_time};
 use a3_types::text::{escaped_bytes_max, json_bytes_max};
 use tokio::time::Instant;
@@ -20,7 +21,7 @@ pub(super) struct PageReader {
     pub(super) client: Requester,
     pub(super) request: ListRequest,
     /// The timeout for each page. When it expires, the keys found so far are returned.
-    pub(super) timeout: Duration,
+    pub(super) timeout: Timeout,
 }
 
 impl PageReader {
@@ -32,7 +33,8 @@ impl PageReader {
         let ApiState { node, response_budget: responses, .. } = &*self.api;
         let deadline = Instant::now() + memory_timeout;
         let read = || async {
-            node.list(self.request.clone(), Instant::now() + self.timeout).await.map_err(to_problem)
+            let page = node.list(self.request.clone(), self.timeout.starting_at(Instant::now()));
+            page.await.map_err(|failure| to_problem(failure, self.timeout))
         };
 
         let page = read().await?;
@@ -44,9 +46,9 @@ impl PageReader {
         // memory is reserved.
         if self.request.values {
             let deadline =
-                deadline.max(Instant::now() + self.timeout + transfer_time(memory.bytes));
+                deadline.max(Instant::now() + self.timeout.duration + transfer_time(memory.bytes));
             let result = Box::pin(node.fetch_omitted_value(&mut page, deadline)).await;
-            result.map_err(|error| failure::failure_problem(FailedOperation::Read, error))?;
+            result.map_err(|error| failure::failure_problem(FailedOperation::Read, error, None))?;
         }
         Ok((page, memory))
     }

@@ -27,6 +27,7 @@ use crate::http::request::shares::{Requester, Share};
 use crate::http::response::budget::ResponseMemory;
 use crate::http::server::middleware::RequestIdCell;
 use crate::rest::records::ErrorLine;
+use a3_protocol::peers::patience::Timeout;
 
 /// Maximum number of concurrent streams. Any more are rejected with 503.
 pub(in crate::http) const STREAMS_MAX: usize = 64;
@@ -62,7 +63,7 @@ pub(in crate::http) trait PageWriter: Send + Sync + 'static {
 /// How long a stream waits for its pages.
 pub(in crate::http) struct PageTimeouts {
     /// The timeout for each page. When it expires, the keys found so far are returned.
-    pub(in crate::http) per_page: Duration,
+    pub(in crate::http) per_page: Timeout,
     /// How long a failed page is retried after the response has begun.
     pub(in crate::http) retry_window: Duration,
 }

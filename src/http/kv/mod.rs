@@ -64,7 +64,8 @@ pub(super) fn routes() -> OpenApiRouter<Arc<ApiState>> {
 }
 
 const TIMEOUT_HELP: &str = "The timeout for the operation, from 50ms to 60s. The default is the \
-    node's REQUEST_TIMEOUT, which is extended for large values and distant replicas.";
+    node's REQUEST_TIMEOUT, which is extended for large values, distant replicas and nodes that \
+    are slow but alive.";
 const WRITE_LEVEL_HELP: &str = "Which nodes must store the write on disk before it is \
     acknowledged. `one`: any one node. `quorum` (default): a majority of the home replicas, with \
     fallbacks standing in for unreachable ones. `all`: every home replica, without fallbacks. \

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use a3_node::kv::request::{Get, ReadPurpose, ReadResult};
+use a3_protocol::peers::patience::Timeout;
 use a3_types::{Key, Level};
 use axum::body::HttpBody as _;
 use axum::http::header::RANGE;
@@ -143,15 +144,15 @@ async fn long_poll(
 
     let now = Instant::now();
     let scope = Scope::Read { key: &get.key, level: get.level };
-    let timeout = timeout.unwrap_or_else(|| default_timeout(api, scope));
-    let get = Get { deadline: now + timeout, ..get };
+    let timeout = timeout.map_or_else(|| default_timeout(api, scope), Timeout::from);
+    let get = Get { deadline: now + timeout.duration, ..get };
     let is_change = |found: &ReadResult| conditions.ends_long_poll(found);
 
     let recording = RecordedOperation::begin_read(api, &get);
     // Boxed to keep the futures of ordinary reads small.
     let found = Box::pin(api.node.long_poll(get, timeout, is_change, now + wait)).await;
     recording.end_read(found.as_ref());
-    found.map_err(|failure| failure_problem(FailedOperation::Read, failure))
+    found.map_err(|failure| failure_problem(FailedOperation::Read, failure, Some(timeout)))
 }
 
 /// Reads a key for a handler's own use, without reserving memory for a response.
@@ -179,14 +180,15 @@ async fn read_with_permit(
     let permit = admit(api, client, scope, timeout).await?;
 
     let extended_deadline = get.deadline;
-    let get = Get { deadline: permit.deadline, ..get };
+    let get = Get { deadline: permit.deadline.at, ..get };
+    let timeout = permit.timeout();
     let begin_wait = || {
         drop(permit);
         extended_deadline
     };
 
     let recording = RecordedOperation::begin_read(api, &get);
-    let found = api.node.get_with_backpressure(get, begin_wait).await;
+    let found = api.node.get_patiently(get, timeout.patience, begin_wait).await;
     recording.end_read(found.as_ref());
-    found.map_err(|failure| failure_problem(FailedOperation::Read, failure))
+    found.map_err(|failure| failure_problem(FailedOperation::Read, failure, Some(timeout)))
 }

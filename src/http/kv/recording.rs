@@ -122,7 +122,7 @@ impl<'a> RecordedOperation<'a> {
 
         let operation =
             if self.kind.is_some() { FailedOperation::Write } else { FailedOperation::Read };
-        let problem = failure_problem(operation, failure.clone());
+        let problem = failure_problem(operation, failure.clone(), None);
         let outcome = problem.to_document(None).outcome.map(|outcome| outcome.to_string());
         let version = failure.failed_condition.as_ref().and_then(|current| current.version);
 

@@ -290,12 +290,24 @@ impl<'a> TerraformState<'a> {
 
         let key = key.clone();
         let condition = version_condition(expected);
-        let put =
-            ConditionalPut { key, condition, edit, idempotency: None, deadline: permit.deadline };
-        match Box::pin(permit.run(execute_write(self.api, Write::Conditional(put)))).await {
+        let put = ConditionalPut {
+            key,
+            condition,
+            edit,
+            idempotency: None,
+            deadline: permit.deadline.at,
+        };
+        let timeout = permit.timeout();
+        match Box::pin(permit.run(execute_write(
+            self.api,
+            Write::Conditional(put),
+            timeout.patience,
+        )))
+        .await
+        {
             Ok(receipt) => Ok(Some(receipt)),
             Err(Failure { kind: FailureKind::ConditionFailed, .. }) => Ok(None),
-            Err(failure) => Err(failure_problem(FailedOperation::Write, failure)),
+            Err(failure) => Err(failure_problem(FailedOperation::Write, failure, Some(timeout))),
         }
     }
 }

@@ -175,7 +175,7 @@ async fn start_watch(
 
     loop {
         let busy_until = Instant::now() + timeout.unwrap_or(api.request_timeout);
-        let timeout = timeout.unwrap_or_else(|| default_timeout(api, Scope::Lookup));
+        let timeout = timeout.unwrap_or_else(|| default_timeout(api, Scope::Lookup).duration);
         let deadline = Instant::now() + timeout;
         match api.node.watch(&client_name, prefix.clone(), cursor.as_ref(), deadline).await {
             Err(WatchError::Busy) if busy_until < final_deadline => sleep_until(busy_until).await,

@@ -52,19 +52,21 @@ impl WriteRequest<'_> {
         let level = level.unwrap_or_default();
         let client = Requester::from_extensions(&parts.extensions);
 
-        let permit = admit(api, &client, self.scope(level), timeout).await?;
-        let deadline = attempt_deadline(&api.node, &parts.headers, permit.deadline)?;
+        let mut permit = admit(api, &client, self.scope(level), timeout).await?;
+        let client_deadline = attempt_deadline(&api.node, &parts.headers, permit.deadline.end())?;
 
-        let mut write = self.into_write(&api.default_ttls, level, permit.deadline);
+        let mut write = self.into_write(&api.default_ttls, level, permit.deadline.at);
         // Only a plain write stops at the client's deadline. A conditional write is allowed to
         // finish, because a retry can reuse its result.
         if let Write::Plain(put) = &mut write {
-            put.deadline = deadline;
+            permit.deadline = permit.deadline.cut_at(client_deadline);
+            put.deadline = permit.deadline.at;
         }
+        let timeout = permit.timeout();
 
         // Pin the future here, so that `Permit::run` holds a reference to it instead of a large
         // copy.
-        let execution = pin!(execute_write(api, write));
+        let execution = pin!(execute_write(api, write, timeout.patience));
         match permit.run(execution).await {
             Ok(receipt) => Ok(response::receipt_response(
                 kind.status(&receipt),
@@ -85,6 +87,7 @@ impl WriteRequest<'_> {
                 let response = response::failed_write_response(
                     &parts.headers,
                     failure,
+                    timeout,
                     api.node.now_lower_bound_ms(),
                 );
                 Ok(memory.attach_to(response).await)
@@ -92,6 +95,7 @@ impl WriteRequest<'_> {
             Err(failure) => Ok(response::failed_write_response(
                 &parts.headers,
                 failure,
+                timeout,
                 api.node.now_lower_bound_ms(),
             )),
         }
@@ -136,9 +140,13 @@ impl WriteRequest<'_> {
     }
 }
 
-pub(super) async fn execute_write(api: &ApiState, write: Write) -> Result<Receipt, Failure> {
+pub(super) async fn execute_write(
+    api: &ApiState,
+    write: Write,
+    patience: Duration,
+) -> Result<Receipt, Failure> {
     let recording = RecordedOperation::begin_write(api, &write);
-    let result = api.node.write(write).await;
+    let result = api.node.write_patiently(write, patience).await;
     recording.end_write(result.as_ref());
     result
 }
@@ -160,7 +168,7 @@ async fn include_current_value(
         && let Some(version) = current.version
     {
         let timeout = default_timeout(api, Scope::Read { key, level: Level::Quorum });
-        let found = look_up(api, client, key, Level::Quorum, Some(timeout)).await;
+        let found = look_up(api, client, key, Level::Quorum, Some(timeout.duration)).await;
         let was_omitted = |record: &Record| {
             record.version == version && record.content_bytes() > SMALL_VALUE_BYTES_MAX
         };

@@ -1,7 +1,9 @@
 //! Explains failed reads and writes to the client by converting them to problems.
 
 use a3_node::kv::request::{Failure, FailureKind, Outcome};
+use a3_protocol::peers::patience::Timeout;
 use a3_protocol::topology::ring::Placement;
+use a3_types::units::format_duration;
 use a3_types::{Level, NodeNum, PeerError, Refusal, ReplyError, UpdateError, Version};
 
 use crate::http::problem::{Code, Problem};
@@ -16,7 +18,7 @@ const PREFIX_FULL_ADVICE: &str = "Disk usage has reached the PREFIX_DISK_MAX lim
     Delete keys or raise the limit. To see what is using the space, run: a3 du";
 
 /// Advice for a request that ran out of time although no replica has failed.
-pub(in crate::http) const TIMEOUT_ADVICE: &str = "If the nodes are slow, give this request a \
+const TIMEOUT_ADVICE: &str = "If the nodes are slow, give this request a \
     longer ?timeout= (--timeout in the CLI). Without one, the nodes' REQUEST_TIMEOUT applies";
 
 /// The same for an import, which has no timeout parameter.
@@ -34,12 +36,26 @@ pub(in crate::http) enum FailedOperation {
     Import,
 }
 
+/// Says which timeout applied to a request that ran out of time, and how to get a longer one.
+pub(in crate::http) fn timeout_advice(Timeout { duration, patience }: Timeout) -> String {
+    let mut applied = format_duration(duration);
+    if !patience.is_zero() {
+        applied += &format!(", plus up to {} for nodes that are alive", format_duration(patience));
+    }
+    format!("{TIMEOUT_ADVICE}. The timeout was {applied}")
+}
+
 /// Converts a failure to a problem. If a write has no recorded outcome, it is reported as unknown,
-/// which is always safe.
-pub(in crate::http) fn failure_problem(operation: FailedOperation, failure: Failure) -> Problem {
-    let advice = match operation {
-        FailedOperation::Read | FailedOperation::Write => TIMEOUT_ADVICE,
-        FailedOperation::Import => IMPORT_TIMEOUT_ADVICE,
+/// which is always safe. `timeout` is the one that applied, if the operation had its own.
+pub(in crate::http) fn failure_problem(
+    operation: FailedOperation,
+    failure: Failure,
+    timeout: Option<Timeout>,
+) -> Problem {
+    let advice = &match (operation, timeout) {
+        (FailedOperation::Import, _) => IMPORT_TIMEOUT_ADVICE.to_owned(),
+        (_, Some(timeout)) => timeout_advice(timeout),
+        (_, None) => TIMEOUT_ADVICE.to_owned(),
     };
 
     let problem = match failure.kind {
@@ -237,6 +253,8 @@ fn outcome_of_rejection(outcome: Option<Outcome>) -> Outcome {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     fn problem_json(
@@ -255,7 +273,7 @@ mod tests {
             failed_condition: None,
             down_for: None,
         };
-        serde_json::from_slice(&failure_problem(operation, failure).body("r")).unwrap()
+        serde_json::from_slice(&failure_problem(operation, failure, None).body("r")).unwrap()
     }
 
     #[test]
@@ -396,6 +414,25 @@ mod tests {
         assert!(advises(&["", &ReplyError::NoReply.to_string(), "unreachable"]));
         assert!(!advises(&["timed out", "unreachable", "unreachable"]));
         assert!(!advises(&[]), "another node overtook the write");
+    }
+
+    #[test]
+    fn timeout_and_conflict_state_the_time_that_applied() {
+        let second = Duration::from_secs(1);
+        let patient = Timeout { duration: second, patience: 4 * second };
+
+        for kind in [FailureKind::TimedOut, FailureKind::Unavailable, FailureKind::Conflict] {
+            for (timeout, ending) in [
+                (patient, "The timeout was 1s, plus up to 4s for nodes that are alive"),
+                (Timeout::from(second / 2), "The timeout was 500ms"),
+            ] {
+                let failure = failure(kind, Level::Linearizable, &[&[1, 2]], &["timed out"]);
+                let problem = failure_problem(FailedOperation::Write, failure, Some(timeout));
+
+                let body: serde_json::Value = serde_json::from_slice(&problem.body("r")).unwrap();
+                assert!(body["detail"].as_str().unwrap().ends_with(ending), "{body}");
+            }
+        }
     }
 
     #[test]

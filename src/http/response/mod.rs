@@ -9,6 +9,7 @@ pub(super) mod failure;
 use std::time::{Duration, UNIX_EPOCH};
 
 use a3_node::kv::request::{FailedCondition, Failure, FailureKind, Outcome, ReadResult, Receipt};
+use a3_protocol::peers::patience::Timeout;
 use a3_types::{Content, Key, Record, Version};
 use axum::body::Body;
 use axum::http::header::{
@@ -173,11 +174,12 @@ pub(super) fn apply_range(
 pub(super) fn failed_write_response(
     request_headers: &HeaderMap,
     failure: Failure,
+    timeout: Timeout,
     now_ms: u64,
 ) -> Response {
     let failed_condition = failure.failed_condition.clone();
     let kind = failure.kind;
-    let problem = failure_problem(FailedOperation::Write, failure);
+    let problem = failure_problem(FailedOperation::Write, failure, Some(timeout));
     let Some(failed_condition) = failed_condition else {
         let mut response = problem.into_response();
         if let FailureKind::Unfit { expires_at_ms, .. } = kind {
@@ -329,6 +331,8 @@ fn bool_header(value: bool) -> HeaderValue {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use a3_node::kv::request::Outcome;
     use a3_types::{ContentType, Hlc, Level, NodeNum, WriterId};
     use axum::http::header::RETRY_AFTER;
@@ -338,6 +342,7 @@ mod tests {
 
     const ETAG_TEXT: &str = "\"0000000000050000-1-2\"";
     const NOW_MS: u64 = 60_000;
+    const TIMEOUT: Timeout = Timeout { duration: Duration::from_secs(1), patience: Duration::ZERO };
 
     fn record() -> Record {
         let version = Version::plain(Hlc::from_ms(5), WriterId(1)).next_conditional().unwrap();
@@ -389,6 +394,7 @@ mod tests {
             let (status, headers, body) = render(failed_write_response(
                 &preferring(prefers),
                 failed(version, record),
+                TIMEOUT,
                 NOW_MS,
             ))
             .await;
@@ -416,6 +422,7 @@ mod tests {
         let (status, headers, body) = render(failed_write_response(
             &preferring(true),
             failed(Some(record().version), Some(record())),
+            TIMEOUT,
             NOW_MS,
         ))
         .await;
@@ -440,7 +447,7 @@ mod tests {
         let failure =
             Failure { kind: FailureKind::Conflict, failed_condition: None, ..failed(None, None) };
         let (status, headers, body) =
-            render(failed_write_response(&preferring(true), failure, NOW_MS)).await;
+            render(failed_write_response(&preferring(true), failure, TIMEOUT, NOW_MS)).await;
         assert_eq!((status.as_u16(), headers.get(ETAG)), (409, None));
         assert!(body.starts_with(br#"{"type":"/problems/conflict""#));
     }

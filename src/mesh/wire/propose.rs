@@ -4,8 +4,8 @@ use a3_ports::{PeerError, PeerReply, PeerRequest};
 use a3_types::limits::{CONDITION_TAGS_MAX, MEMBERS_MAX, PROPOSAL_TIMEOUT_MS_MAX};
 use a3_types::{
     Addition, Condition, Content, Edit, EntityTags, IdempotentResult, MergePatch, NewContent,
-    NodeNum, Proposal, Refusal, ReplyError, TraceStep, TraceStepKind, Ttl, Update, UpdateError,
-    Verdict,
+    NodeNum, Proposal, ProposalTimeout, Refusal, ReplyError, TraceStep, TraceStepKind, Ttl, Update,
+    UpdateError, Verdict,
 };
 
 use super::proto::propose_reply::shortfall::Cause;
@@ -36,6 +36,7 @@ impl CallMessage for proto::ProposeRequest {
             }
         };
 
+        let ProposalTimeout { timeout_ms, patience_ms } = ProposalTimeout::unpack(timeout_ms);
         Ok(Self {
             header: None,
             key: key.into_wire(),
@@ -43,7 +44,8 @@ impl CallMessage for proto::ProposeRequest {
             content: content.into_wire(),
             op: op.into_wire(),
             idempotency: idempotency.into_wire(),
-            timeout_ms,
+            timeout_ms: timeout_ms.into(),
+            patience_ms,
             ttl_ms: ttl.map_or(0, Ttl::ms),
             trace: trace.as_deref().map(replica::write_trace),
             wants_steps,
@@ -53,9 +55,11 @@ impl CallMessage for proto::ProposeRequest {
     }
 
     fn read(self) -> Result<PeerRequest, Malformed> {
-        if self.timeout_ms > PROPOSAL_TIMEOUT_MS_MAX {
+        if self.timeout_ms.max(self.patience_ms.into()) > PROPOSAL_TIMEOUT_MS_MAX {
             return Err("the timeout is too long".into());
         }
+        let timeout =
+            ProposalTimeout { timeout_ms: self.timeout_ms as u32, patience_ms: self.patience_ms };
 
         let condition: Option<Condition> = read("condition", self.condition)?;
         let proposal = Proposal {
@@ -79,7 +83,7 @@ impl CallMessage for proto::ProposeRequest {
 
         Ok(PeerRequest::Propose {
             proposal: Box::new(proposal),
-            timeout_ms: self.timeout_ms,
+            timeout_ms: timeout.pack(),
             trace,
             wants_steps: self.wants_steps,
             followers,

@@ -8,6 +8,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::request::{Failure, FailureKind};
+use crate::shared::deadline::Deadline;
 
 pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How many operations may retry concurrently. The limit is low because the retries compete for the
@@ -51,8 +52,8 @@ impl Backpressure {
     /// before the first retry and returns a new deadline.
     pub(crate) async fn read<T, F: Future<Output = Result<T, Failure>>>(
         &self,
-        read: impl Fn(Instant) -> F,
-        deadline: Instant,
+        read: impl Fn(Deadline) -> F,
+        deadline: Deadline,
         begin_wait: impl FnOnce() -> Instant,
     ) -> Result<T, Failure> {
         let first_failure = match read(deadline).await {
@@ -63,7 +64,7 @@ impl Backpressure {
         let deadline = begin_wait();
         let mut permit = None;
         while self.wait_to_retry(&mut permit, deadline).await {
-            match read(deadline).await {
+            match read(deadline.into()).await {
                 // Treat a timeout like overload, because the last retry may have started too close
                 // to the deadline to finish.
                 Err(failure)

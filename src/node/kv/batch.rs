@@ -116,7 +116,9 @@ impl Node {
                 && Instant::now() < deadline
                 && self.check_joined(Level::Linearizable).is_ok()
             {
-                for result in Box::pin(self.conditional.put_sequence(&sequence, deadline)).await {
+                for result in
+                    Box::pin(self.conditional.put_sequence(&sequence, deadline.into())).await
+                {
                     results.push(result.map(BatchResult::Wrote).map_err(BatchError::Failed));
                     operations.next();
                 }

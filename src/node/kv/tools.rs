@@ -5,10 +5,11 @@ use std::sync::Arc;
 
 use a3_protocol::topology::ring::Ring;
 use a3_types::{Hlc, Level, Topology, Version};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 
 use super::request::{Failure, FailureKind};
 use crate::parts::NodeParts;
+use crate::shared::deadline::{Deadline, within};
 
 impl NodeParts {
     /// Returns the current ring, or fails if the node has none. `level` is used only in the error.
@@ -23,11 +24,11 @@ impl NodeParts {
         &self,
         topology: Arc<Topology>,
         level: Level,
-        deadline: Instant,
+        deadline: Deadline,
     ) -> Result<Arc<Ring>, Failure> {
-        match timeout_at(deadline, self.adopt(topology)).await {
-            Ok(Ok(())) => self.ring_for(level),
-            Ok(Err(error)) => {
+        match self.wait_for_disk(deadline, self.adopt(topology)).await {
+            Some(Ok(())) => self.ring_for(level),
+            Some(Err(error)) => {
                 tracing::warn!(
                     target: "a3::node::kv::coordinator",
                     %error,
@@ -35,8 +36,17 @@ impl NodeParts {
                 );
                 Err(Failure::unsent(FailureKind::NotReady, level))
             }
-            Err(_) => Err(Failure::unsent(FailureKind::TimedOut, level)),
+            None => Err(Failure::unsent(FailureKind::TimedOut, level)),
         }
+    }
+
+    /// Awaits a write to this node's disk, or returns `None` once the deadline has passed.
+    async fn wait_for_disk<T>(
+        &self,
+        deadline: Deadline,
+        write: impl Future<Output = T>,
+    ) -> Option<T> {
+        within(deadline, || self.health.is_own_disk_frozen(), write).await
     }
 
     /// Issues a version whose timestamp is greater than `above`. The clock reserves ranges of
@@ -46,21 +56,21 @@ impl NodeParts {
         &self,
         ring: &Ring,
         above: Hlc,
-        deadline: Instant,
+        deadline: Deadline,
     ) -> Result<Version, FailureKind> {
         let writer = ring.topology().member(self.me).ok_or(FailureKind::NotReady)?.writer;
         let hlc = match self.clock.issue(above) {
             Some(hlc) => hlc,
             None if self.health.is_own_disk_frozen() => return Err(FailureKind::NotReady),
             None => {
-                let reserved = timeout_at(deadline, self.clock.issue_reserved(above)).await;
-                reserved.map_err(|_| FailureKind::TimedOut)?.ok_or(FailureKind::NotReady)?
+                let reserved = self.wait_for_disk(deadline, self.clock.issue_reserved(above)).await;
+                reserved.ok_or(FailureKind::TimedOut)?.ok_or(FailureKind::NotReady)?
             }
         };
 
         // Stop after the deadline. The client may have sent a newer write by now, and we must not
         // overwrite it.
-        if Instant::now() > deadline {
+        if Instant::now() > deadline.end() {
             return Err(FailureKind::TimedOut);
         }
         Ok(Version::plain(hlc, writer))

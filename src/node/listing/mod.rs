@@ -5,7 +5,7 @@
 //!
 //! Invariants:
 //! - A page contains only keys that the state machine has resolved. At the deadline, those keys are
-//!   returned even if the page is short.
+//!   returned even if the page is short. Patience is spent only on a page that has none yet.
 //! - The node's memory budget limits how many pages are built concurrently. Other requests wait.
 
 mod metrics;
@@ -31,6 +31,7 @@ use super::kv::coordinator::Coordinator;
 use super::kv::request::{Failure, FailureKind, Get, ReadPurpose, ReadResult};
 use super::topology::consensus::TopologyConsensus;
 use crate::parts::NodeParts;
+use crate::shared::deadline::{Deadline, within};
 use metrics::Metrics;
 
 /// A scan reads many rows, so it needs a longer timeout than a single read.
@@ -65,6 +66,8 @@ struct ScansInFlight {
     scans: FuturesUnordered<BoxFuture<'static, ScanReply>>,
     /// When each scan times out, by scan number.
     timeouts: BTreeMap<usize, Instant>,
+    /// The node that owes each scan's reply, by scan number.
+    sources: BTreeMap<usize, NodeNum>,
 }
 
 enum ScanEvent {
@@ -82,6 +85,7 @@ impl ScansInFlight {
         match (timeout_at(wake_at, self.scans.next()).await, next_timeout) {
             (Ok(Some(reply)), _) => {
                 self.timeouts.remove(&reply.scan_number);
+                self.sources.remove(&reply.scan_number);
                 ScanEvent::Reply(reply)
             }
             (Err(_), Some((number, at))) if at < deadline => {
@@ -120,10 +124,10 @@ impl Lister {
     pub async fn list_page(
         &self,
         request: ListRequest,
-        deadline: Instant,
+        deadline: impl Into<Deadline>,
     ) -> Result<KeyPage, ListingFailure> {
         let started_at = Instant::now();
-        let page = self.build_page(request, deadline).await;
+        let page = self.build_page(request, deadline.into()).await;
         self.metrics.record_page(started_at.elapsed(), page.is_err());
         page
     }
@@ -142,23 +146,26 @@ impl Lister {
             return Ok(());
         };
 
-        let read = |deadline| self.coordinator.read(quorum_read(&key, deadline));
+        let read = |deadline| self.read_at_quorum(&key, deadline);
         let is_damaged = |(_, reason): &(_, _)| *reason == ReplyError::Refused(Refusal::Damaged);
-        let outline = match self.coordinator.backpressure.read(read, deadline, || deadline).await {
-            Ok(found) => {
-                page.strict &= found.strict;
-                page.covered &= self.coverage_of(&key, &found) >= Coverage::Covered;
-                match found.record {
-                    Some(record) if found.live => Some(RecordInfo::from_record(&record, true)),
-                    // The key was deleted or has expired since it was listed.
-                    _ => return Ok(()),
+        let outline =
+            match self.coordinator.backpressure.read(read, deadline.into(), || deadline).await {
+                Ok(found) => {
+                    page.strict &= found.strict;
+                    page.covered &= self.coverage_of(&key, &found) >= Coverage::Covered;
+                    match found.record {
+                        Some(record) if found.live => Some(RecordInfo::from_record(&record, true)),
+                        // The key was deleted or has expired since it was listed.
+                        _ => return Ok(()),
+                    }
                 }
-            }
-            Err(failure) if !failure.is_overloaded(0) && failure.failed.iter().any(is_damaged) => {
-                None
-            }
-            Err(failure) => return Err(failure),
-        };
+                Err(failure)
+                    if !failure.is_overloaded(0) && failure.failed.iter().any(is_damaged) =>
+                {
+                    None
+                }
+                Err(failure) => return Err(failure),
+            };
 
         page.items.push(ListedKey { key, outline });
         Ok(())
@@ -168,11 +175,11 @@ impl Lister {
     async fn build_page(
         &self,
         request: ListRequest,
-        deadline: Instant,
+        mut deadline: Deadline,
     ) -> Result<KeyPage, ListingFailure> {
         let failure = |kind| ListingFailure { kind, slots: SlotSet::NONE, failed: Vec::new() };
         // The semaphore is never closed.
-        let Ok(Ok(_permit)) = timeout_at(deadline, self.page_permits.acquire()).await else {
+        let Ok(Ok(_permit)) = timeout_at(deadline.at, self.page_permits.acquire()).await else {
             return Err(failure(FailureKind::Unavailable));
         };
 
@@ -189,12 +196,16 @@ impl Lister {
         let mut to_send = machine.start(&reachability);
 
         loop {
+            if machine.has_advanced() {
+                deadline.patience = Duration::ZERO;
+            }
+
             self.send(&mut in_flight, std::mem::take(&mut to_send), epoch, deadline);
             match machine.state() {
                 ListingState::Complete => return Ok(machine.into_page()),
                 // The scans failed only because the deadline passed, so return the keys found so
                 // far.
-                ListingState::Failed if Instant::now() >= deadline => {
+                ListingState::Failed if Instant::now() >= deadline.at => {
                     return partial_page_on_timeout(machine);
                 }
                 ListingState::Failed => {
@@ -207,14 +218,14 @@ impl Lister {
                 ListingState::Waiting => {}
             }
 
-            to_send = match in_flight.next_event(deadline).await {
+            to_send = match self.next_event(&mut in_flight, deadline).await {
                 // A replica has a newer topology, so fetch it and scan again.
                 ScanEvent::Reply(ScanReply {
                     from,
                     result: Ok(PeerReply::WrongEpoch { epoch: theirs }),
                     ..
                 }) if theirs > epoch => {
-                    if timeout_at(deadline, self.consensus.fetch_from(from)).await.is_err() {
+                    if timeout_at(deadline.end(), self.consensus.fetch_from(from)).await.is_err() {
                         return partial_page_on_timeout(machine);
                     }
                     let ring = self.parts.routing.ring().filter(|ring| ring.epoch() > epoch);
@@ -240,19 +251,27 @@ impl Lister {
         }
     }
 
+    async fn next_event(&self, in_flight: &mut ScansInFlight, deadline: Deadline) -> ScanEvent {
+        let sources: Vec<NodeNum> = in_flight.sources.values().copied().collect();
+        let is_hopeless = || sources.iter().all(|node| self.parts.health.ignores_probes(*node));
+        let event = within(deadline, is_hopeless, in_flight.next_event(deadline.end())).await;
+        event.unwrap_or(ScanEvent::DeadlinePassed)
+    }
+
     fn send(
         &self,
         in_flight: &mut ScansInFlight,
         to_send: Vec<ScanToSend>,
         epoch: Epoch,
-        deadline: Instant,
+        deadline: Deadline,
     ) {
         for ScanToSend { number, to, scan } in to_send {
-            let timeout = self.parts.health.timeout_before(to, deadline).max(TIMEOUT_MIN);
+            let timeout = self.parts.health.timeout_before(to, deadline.at).max(TIMEOUT_MIN);
             in_flight.timeouts.insert(number, Instant::now() + timeout);
+            in_flight.sources.insert(number, to);
 
             let request = PeerRequest::Scan { epoch, scan };
-            let call = self.parts.peers.call(Destination::Member(to), request, deadline);
+            let call = self.parts.peers.call(Destination::Member(to), request, deadline.end());
             let reply =
                 async move { ScanReply { scan_number: number, from: to, result: call.await } };
             in_flight.scans.push(Box::pin(reply));
@@ -264,11 +283,17 @@ impl Lister {
     async fn read(
         &self,
         key: Key,
-        deadline: Instant,
+        deadline: Deadline,
     ) -> Result<(Option<RecordInfo>, Coverage), ()> {
-        let found = self.coordinator.read(quorum_read(&key, deadline)).await.map_err(|_| ())?;
+        let found = self.read_at_quorum(&key, deadline).await.map_err(|_| ())?;
         let coverage = self.coverage_of(&key, &found);
         Ok((found.record.map(|record| RecordInfo::from_record(&record, true)), coverage))
+    }
+
+    async fn read_at_quorum(&self, key: &Key, deadline: Deadline) -> Result<ReadResult, Failure> {
+        let purpose = ReadPurpose::Value;
+        let get = Get { key: key.clone(), level: Level::Quorum, deadline: deadline.at, purpose };
+        self.coordinator.read(get, deadline.patience).await
     }
 
     fn coverage_of(&self, key: &Key, found: &ReadResult) -> Coverage {
@@ -286,10 +311,6 @@ impl Lister {
             _ => Coverage::Partial,
         }
     }
-}
-
-fn quorum_read(key: &Key, deadline: Instant) -> Get {
-    Get { key: key.clone(), level: Level::Quorum, deadline, purpose: ReadPurpose::Value }
 }
 
 /// Returns the keys that were resolved by the deadline, or a failure if there was no progress.

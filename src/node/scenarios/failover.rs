@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use a3_types::{IdempotencyId, Level, NewContent, NodeNum, read_counter};
+use a3_types::{IdempotencyId, Level, NodeNum, read_counter};
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
-use super::distance::{MEASUREMENT_TIME, NODES, add, default_deadline, increment};
+use super::distance::{MEASUREMENT_TIME, NODES, add, increment, put};
 use super::network::Cluster;
-use crate::kv::request::{ConditionalPut, FailureKind, Put, Write};
+use crate::kv::request::{ConditionalPut, FailureKind};
 
 const WRITES: u32 = 160;
 /// By then, each peer's timeout has adapted to its latency.
@@ -44,15 +44,7 @@ async fn write_during_loss<T>(
 async fn plain_writes_with_two_copies_survive_the_loss_of_any_site() {
     for lost in NODES {
         let cluster = Cluster::start_at_sites(2, [80, 150, 230]).await;
-        let put = async |_, at| {
-            let put = Put {
-                key: cluster.key.clone(),
-                content: NewContent::value("v"),
-                level: Level::Quorum,
-                deadline: default_deadline(&cluster, at, Level::Quorum),
-            };
-            cluster.node(at).write(Write::Plain(put)).await
-        };
+        let put = async |_, at| put(&cluster, at, Level::Quorum).await;
 
         let (results, _) = write_during_loss(&cluster, lost, put).await;
 

@@ -8,11 +8,13 @@ mod distance;
 mod failover;
 mod network;
 mod outages;
+mod patience;
 
 use std::fs;
 use std::sync::Arc;
 use std::time::Duration;
 
+use a3_protocol::peers::patience::PATIENCE;
 use a3_types::units::parse_duration;
 use a3_types::{Condition, Edit, EntityTags, Level, NewContent, NodeNum};
 use tokio::time::{Instant, sleep};
@@ -33,7 +35,7 @@ fn describe_failure(failure: &Failure) -> String {
 }
 
 async fn write(cluster: &Cluster, at: &str, write: Write) {
-    let response = match cluster.node(node(at)).write(write).await {
+    let response = match cluster.node(node(at)).write_patiently(write, PATIENCE).await {
         Ok(receipt) => {
             let hints = receipt.hinted.iter().map(|(a, b)| format!(", a hint for {a} on {b}"));
             let acked: Vec<_> = receipt.acked.iter().map(NodeNum::to_string).collect();

@@ -1,19 +1,19 @@
-//! The promise of failover, at any distance: when one of three nodes is lost, the other two go on
+//! The promise of failover, at any distance and on any disk: when one of three nodes is lost, the other two go on
 //! without an error. It holds for plain writes with two or three copies, and for conditional writes
 //! with three copies and an idempotency key.
 
 use std::time::Duration;
 
-use a3_types::{IdempotencyId, Level, NewContent, NodeNum, read_counter};
+use a3_types::{IdempotencyId, Level, NodeNum, read_counter};
 use futures_util::future::join_all;
 use proptest::array::uniform3;
 use proptest::prelude::*;
 use proptest::sample::select;
 use tokio::time::sleep;
 
-use super::distance::{MEASUREMENT_TIME, NODES, add, default_deadline};
+use super::distance::{MEASUREMENT_TIME, NODES, add, put};
 use super::network::Cluster;
-use crate::kv::request::{Failure, Put, Receipt, Write};
+use crate::kv::request::{Failure, Receipt};
 
 const WRITE_INTERVAL: Duration = Duration::from_millis(100);
 const WRITES_BEFORE_LOSS: u32 = 20;
@@ -42,6 +42,7 @@ enum Workload {
 #[derive(Debug)]
 struct Scenario {
     round_trips_ms: [u64; 3],
+    commit_ms: u64,
     workload: Workload,
     /// How many slow replies each node has had from each peer, as after an earlier stall.
     slow_replies: u32,
@@ -52,6 +53,7 @@ fn scenarios() -> impl Strategy<Value = Scenario> {
     // Prefer short distances, where the timeouts are tightest.
     let round_trips_ms = select(vec![0, 19, 30, 55, 100, 300])
         .prop_flat_map(|farthest: u64| uniform3(prop_oneof![Just(farthest), 0..=farthest]));
+    let commit_ms = prop_oneof![Just(2), 2..=250_u64, Just(250)];
     let workload = prop_oneof![
         1 => (2..=3_u8).prop_map(|copies| Workload::Puts { copies }),
         2 => Just(Workload::KeyedIncrements),
@@ -60,9 +62,10 @@ fn scenarios() -> impl Strategy<Value = Scenario> {
     let outage = (select(NODES.to_vec()), select(vec![Loss::Killed, Loss::CutOff, Loss::Frozen]));
     let outages = uniform3(outage);
 
-    (round_trips_ms, workload, slow_replies, outages).prop_map(
-        |(round_trips_ms, workload, slow_replies, outages)| Scenario {
+    (round_trips_ms, commit_ms, workload, slow_replies, outages).prop_map(
+        |(round_trips_ms, commit_ms, workload, slow_replies, outages)| Scenario {
             round_trips_ms,
+            commit_ms,
             workload,
             slow_replies,
             outages,
@@ -77,6 +80,7 @@ impl Scenario {
             Workload::KeyedIncrements => 3,
         };
         let cluster = Cluster::start_at_sites(copies, self.round_trips_ms).await;
+        cluster.set_commit_time(Duration::from_millis(self.commit_ms));
         sleep(MEASUREMENT_TIME).await;
         self.teach_timeouts(&cluster);
 
@@ -136,13 +140,7 @@ impl Scenario {
             return add(cluster, at, Some(IdempotencyId { key: number.into(), request: 1 })).await;
         }
 
-        let put = Put {
-            key: cluster.key.clone(),
-            content: NewContent::value("v"),
-            level: Level::Quorum,
-            deadline: default_deadline(cluster, at, Level::Quorum),
-        };
-        cluster.node(at).write(Write::Plain(put)).await
+        put(cluster, at, Level::Quorum).await
     }
 }
 
@@ -166,12 +164,14 @@ async fn two_nodes_go_on_without_an_error_after_a_stall_at_short_distances() {
     let [n1, n2, n3] = NODES;
     let on_one_machine = Scenario {
         round_trips_ms: [0, 0, 0],
+        commit_ms: 0,
         workload: Workload::KeyedIncrements,
         slow_replies: SLOW_REPLIES_MAX,
         outages: NODES.map(|node| (node, Loss::CutOff)),
     };
     let between_cities = Scenario {
         round_trips_ms: [55, 55, 7],
+        commit_ms: 0,
         workload: Workload::KeyedIncrements,
         slow_replies: 19,
         outages: [(n1, Loss::Killed), (n2, Loss::Frozen), (n3, Loss::CutOff)],

@@ -11,6 +11,7 @@ use std::time::Duration;
 use a3_ports::Peers;
 use a3_protocol::peers::health::{PeerHealth, Reachability};
 use a3_protocol::peers::health_view::ClusterHealthView;
+use a3_protocol::peers::patience::SilenceDetector;
 use a3_protocol::peers::round_trip::RoundTrip;
 use a3_types::{Degradation, NodeNum};
 use parking_lot::{Mutex, RwLock};
@@ -49,6 +50,7 @@ pub struct PeerHealthTable {
 #[derive(Default)]
 struct PeerEntry {
     health: PeerHealth,
+    silence: SilenceDetector,
     /// `None` until gossip reports the peer.
     liveness: Option<Liveness>,
     /// When gossip stopped reporting the peer as alive.
@@ -153,9 +155,39 @@ impl PeerHealthTable {
         self.with_peer(node, PeerHealth::needs_more_probes)
     }
 
+    /// Whether a request that has outlasted its timeout should stop waiting for the node's disk.
+    pub(crate) fn is_silent(&self, node: NodeNum) -> bool {
+        let now = self.started_at.elapsed();
+        // The view knows about this node's own disk, and those of releases up to 0.10.0.
+        self.view().has_degradation(node, Degradation::DiskFrozen)
+            || !self.peers.is_connected(node)
+            || self.with_silence(node, |silence| silence.is_silent(now))
+    }
+
+    /// Like [`Self::is_silent`], but for a reply that the node can send without its disk.
+    pub(crate) fn ignores_probes(&self, node: NodeNum) -> bool {
+        self.with_silence(node, |silence| silence.ignores_probes(self.started_at.elapsed()))
+    }
+
+    fn with_silence<T>(&self, node: NodeNum, use_it: impl FnOnce(&mut SilenceDetector) -> T) -> T {
+        use_it(&mut self.entries.lock().entry(node).or_default().silence)
+    }
+
+    pub(crate) fn on_probe_sent(&self, node: NodeNum) {
+        self.with_silence(node, |silence| silence.on_probe_sent(self.started_at.elapsed()));
+    }
+
+    /// Records what a probe's reply says about the node's disk.
+    pub(crate) fn set_disk_frozen(&self, node: NodeNum, is_frozen: bool) {
+        self.with_silence(node, |silence| silence.set_disk_frozen(is_frozen));
+    }
+
     /// Records a probe's round-trip time, or `None` if there was no reply.
     pub fn on_probe(&self, node: NodeNum, latency: Option<Duration>) {
-        self.update(node, |peer| peer.on_probe(latency.map(|latency| latency.as_millis() as u32)));
+        self.update(node, |entry| {
+            entry.silence.on_probe(latency);
+            entry.health.on_probe(latency.map(|latency| latency.as_millis() as u32))
+        });
     }
 
     /// Records that another node has called this one.
@@ -170,19 +202,22 @@ impl PeerHealthTable {
 
     /// Records a reply's latency. Late replies and refusals count too.
     pub fn on_reply(&self, node: NodeNum, latency: Duration) {
-        self.update(node, |health| health.on_reply(latency.as_micros() as u64));
+        self.update(node, |entry| {
+            entry.silence.on_reply();
+            entry.health.on_reply(latency.as_micros() as u64)
+        });
     }
 
     /// Records a reply whose latency was not measured.
     pub fn on_untimed_reply(&self, node: NodeNum) {
-        self.update(node, PeerHealth::on_untimed_reply);
+        self.update(node, |entry| entry.health.on_untimed_reply());
     }
 
     /// Applies `update` to the health entry of `node`. The closure returns whether `node` has
     /// become reachable again. The local node has an entry too, which tracks the latency of its
     /// disk.
-    fn update(&self, node: NodeNum, update: impl FnOnce(&mut PeerHealth) -> bool) {
-        let has_recovered = update(&mut self.entries.lock().entry(node).or_default().health);
+    fn update(&self, node: NodeNum, update: impl FnOnce(&mut PeerEntry) -> bool) {
+        let has_recovered = update(self.entries.lock().entry(node).or_default());
         if has_recovered {
             tracing::info!(target: LOG_TARGET, %node, "a member is replying to requests again");
             self.events.record(node, EventKind::Membership, "is replying to requests again");

@@ -1,6 +1,7 @@
 //! State that all drivers share, such as routing and peer health. Nothing here depends on a driver.
 
 pub(crate) mod backoff;
+pub mod deadline;
 pub mod directory;
 pub mod event_log;
 pub mod health;

@@ -16,8 +16,8 @@
 //! - The timeout follows the peer's p99 latency. Each slower reply raises the estimate by 1/16, and
 //!   each faster one lowers it by 1/1600, so it converges where about 1% of replies are slower. A
 //!   distant peer's timeout is never less than twice its round-trip time.
-//! - A request waits for one peer for at most a third of the time that it has left, so that the
-//!   next node can still answer. One stall can raise a timeout to that of a whole request.
+//! - A request stops waiting for one peer while the next node can still answer. It keeps back two
+//!   thirds of the time that it has left, but no more than that share of a second.
 
 use std::time::Duration;
 
@@ -44,8 +44,13 @@ const TIMEOUT_MIN_US: u64 = 50_000;
 const TIMEOUT_MAX_US: u64 = 1_000_000;
 /// The timeout is this multiple of the peer's p99 latency.
 const TIMEOUT_P99_FACTOR: u64 = 4;
-/// A request spends at most one part in this many of its remaining time on waiting for one peer.
+/// A short request spends at most one part in this many of its remaining time on one peer.
 const WAITS_PER_REQUEST: u32 = 3;
+/// The most time that a request keeps back for the next node. With more, equally slow replicas
+/// would get fallbacks, whose hints add to the load that made them slow.
+const NEXT_NODE_TIME_MAX: Duration = Duration::from_millis(667);
+/// How many probes follow a hang in quick succession. They last as long as a request's patience.
+const PROBES_AFTER_HANG: u32 = 20;
 /// A peer is considered unreachable after this many consecutive hangs.
 const CONSECUTIVE_STALLS_MAX: u32 = 3;
 /// How many consecutive probes a peer must answer to overrule gossip that says it is down.
@@ -63,6 +68,8 @@ pub struct PeerHealth {
     /// Requests that time out before this time are part of the same stall, and do not increase
     /// `consecutive_stalls`.
     stall_window_end_us: u64,
+    /// How many probes are still due because of the last hang.
+    probes_due: u32,
     /// The estimated p99 latency, clamped so that the resulting timeout stays within its limits.
     p99_us: u64,
 }
@@ -76,6 +83,7 @@ impl Default for PeerHealth {
             round_trip: RoundTrip::default(),
             consecutive_stalls: 0,
             stall_window_end_us: 0,
+            probes_due: 0,
             p99_us: TIMEOUT_MIN_US / TIMEOUT_P99_FACTOR,
         }
     }
@@ -106,12 +114,17 @@ impl PeerHealth {
 
     /// Whether the peer needs probes in quick succession, because its state may be changing.
     pub fn needs_more_probes(&self) -> bool {
-        self.consecutive_stalls > 0 || self.is_down() || self.round_trip.needs_more_probes()
+        self.consecutive_stalls > 0
+            || self.probes_due > 0
+            || self.is_down()
+            || self.round_trip.needs_more_probes()
     }
 
     /// Records a probe's round-trip time, or `None` if it went unanswered. Returns true if the peer
     /// has just answered enough probes to count as alive, although gossip reports it as down.
     pub fn on_probe(&mut self, took_ms: Option<u32>) -> bool {
+        self.probes_due = self.probes_due.saturating_sub(1);
+
         let was_down = self.is_down();
         match took_ms {
             Some(ms) => {
@@ -166,6 +179,7 @@ impl PeerHealth {
             return false;
         }
         self.consecutive_stalls += 1;
+        self.probes_due = PROBES_AFTER_HANG;
         self.stall_window_end_us = now_us + self.timeout_us();
         self.consecutive_stalls == CONSECUTIVE_STALLS_MAX
     }
@@ -196,7 +210,8 @@ impl PeerHealth {
     /// every request to a fallback.
     pub fn timeout_within(&self, time_left: Duration) -> Duration {
         let usual = Duration::from_micros(self.p99_us.max(self.timeout_min_us()));
-        self.timeout().min(usual.max(time_left / WAITS_PER_REQUEST))
+        let for_next_node = (time_left - time_left / WAITS_PER_REQUEST).min(NEXT_NODE_TIME_MAX);
+        self.timeout().min(usual.max(time_left - for_next_node))
     }
 
     fn timeout_us(&self) -> u64 {
@@ -251,6 +266,19 @@ mod tests {
             peer.on_reply(MS);
         }
         assert!(peer.is_reachable());
+    }
+
+    #[test]
+    fn peer_that_hung_gets_more_probes_although_it_answers_them() {
+        let mut peer = PeerHealth::default();
+        peer.on_timeout(0);
+        peer.on_reply(MS);
+
+        for _ in 0..PROBES_AFTER_HANG {
+            assert!(peer.needs_more_probes());
+            peer.on_probe(Some(1));
+        }
+        assert!(!peer.needs_more_probes());
     }
 
     #[test]
@@ -328,17 +356,17 @@ mod tests {
     #[test]
     fn wait_leaves_time_for_the_next_node_but_covers_the_usual_latency() {
         let waits_ms = |peer: &PeerHealth| {
-            [0, 100, 900, 60_000]
+            [0, 100, 900, 1_600, 60_000]
                 .map(|ms| peer.timeout_within(Duration::from_millis(ms)).as_millis())
         };
 
         let mut peer = PeerHealth::default();
         peer.on_probe(Some(30));
-        assert_eq!(waits_ms(&peer), [110; 4]);
+        assert_eq!(waits_ms(&peer), [110; 5]);
 
         for _ in 0..100 {
             peer.on_reply(400_000);
         }
-        assert_eq!(waits_ms(&peer), [250, 250, 300, 1_000]);
+        assert_eq!(waits_ms(&peer), [250, 250, 300, 933, 1_000]);
     }
 }

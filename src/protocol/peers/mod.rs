@@ -6,6 +6,7 @@ pub mod health;
 pub mod health_view;
 pub mod latency;
 pub mod median_clock;
+pub mod patience;
 pub mod reached;
 pub mod round_trip;
 pub mod service;

@@ -61,9 +61,9 @@ impl WriteHints {
         self.sent_hints.iter().chain(&self.promoted_hints)
     }
 
-    /// Whether any hint is still awaiting a reply.
-    pub(super) fn has_pending_replies(&self) -> bool {
-        self.possibly_stored().any(|hint| !hint.is_stored)
+    /// Returns the holders whose reply is still missing.
+    pub(super) fn awaited_holders(&self) -> impl Iterator<Item = NodeNum> {
+        self.possibly_stored().filter(|hint| !hint.is_stored).map(|hint| hint.holder)
     }
 
     /// Counts the extra copies that hints contribute to a write set. Each disk counts at most once,

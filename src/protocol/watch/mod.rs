@@ -73,8 +73,8 @@ use super::topology::ring::{Ring, WriteSet};
 pub use reported::{REPORTED_KEYS_BYTES_MAX, ReportedVersions};
 
 /// The longest time that a write is assumed to be in flight to the other replicas after the first
-/// one has stored it.
-pub const WRITE_IN_FLIGHT_MS: u64 = 5_000;
+/// one has stored it. It exceeds the default timeout and its patience.
+pub const WRITE_IN_FLIGHT_MS: u64 = 6_000;
 
 /// Why a watch may have missed a change and cannot continue. The client must reread the keys and
 /// start a new watch.

@@ -52,6 +52,7 @@ pub enum PeerRequest {
     /// again. With `wants_steps`, the reply includes the proposer's trace.
     Propose {
         proposal: Box<Proposal>,
+        /// A packed [`ProposalTimeout`](crate::ProposalTimeout).
         timeout_ms: u64,
         trace: Option<Arc<Trace>>,
         wants_steps: bool,

@@ -68,7 +68,21 @@ pub enum ReplicaRequest {
     },
 }
 
+/// The key that probes read. No client is likely to use it.
+const PROBE_KEY: &[u8] = b"\0a3 probe";
+
 impl ReplicaRequest {
+    /// Returns a cheap read that shows whether a node is alive. Any reply counts, including a
+    /// refusal. A node whose disk is frozen replies with [`Refusal::WritesStopped`].
+    pub fn probe() -> Option<Self> {
+        let key = Key::new(PROBE_KEY).ok()?;
+        Some(Self::Read { key, part: ReadPart::Version, hints: false })
+    }
+
+    pub fn is_probe(&self) -> bool {
+        self.key().as_bytes() == PROBE_KEY
+    }
+
     pub fn key(&self) -> &Key {
         match self {
             ReplicaRequest::Read { key, .. }

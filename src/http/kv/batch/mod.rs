@@ -102,7 +102,7 @@ async fn batch(State(api): Api, request: Request) -> Result<Response, Problem> {
     let permit = admit(&api, &client, scope, params.timeout).await?;
 
     let values = parse_batch(&buffered.bytes)?;
-    let deadline = attempt_deadline(&api.node, &parts.headers, permit.deadline)?;
+    let deadline = attempt_deadline(&api.node, &parts.headers, permit.deadline.at)?;
     let defaults = OperationDefaults {
         level: params.consistency,
         deadline,

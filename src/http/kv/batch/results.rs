@@ -86,7 +86,7 @@ impl<'a> ResultBody<'a> {
                 let operation =
                     if verb.is_write() { FailedOperation::Write } else { FailedOperation::Read };
                 let version = failure.failed_condition.as_ref().and_then(|current| current.version);
-                Self::from_problem(failure_problem(operation, failure.clone()), version)
+                Self::from_problem(failure_problem(operation, failure.clone(), None), version)
             }
         }
     }

@@ -124,7 +124,10 @@ fn step() -> impl Strategy<Value = TraceStep> {
 
 pub(super) fn exchange() -> impl Strategy<Value = (PeerRequest, PeerReply)> {
     let steps = prop::collection::vec(step(), 0..3);
-    (proposal(), 0..=PROPOSAL_TIMEOUT_MS_MAX, trace(), verdict(), steps).prop_map(
+    let timeout = (0..=PROPOSAL_TIMEOUT_MS_MAX as u32, 0..=4_000_u32).prop_map(
+        |(timeout_ms, patience_ms)| a3_types::ProposalTimeout { timeout_ms, patience_ms }.pack(),
+    );
+    (proposal(), timeout, trace(), verdict(), steps).prop_map(
         |(proposal, timeout_ms, trace, verdict, steps)| {
             let proposal = Box::new(proposal);
             let wants_steps = !steps.is_empty();
@@ -153,6 +156,7 @@ fn valid() -> proto::ProposeRequest {
         op: vec![1; 16].into(),
         idempotency: None,
         timeout_ms: PROPOSAL_TIMEOUT_MS_MAX,
+        patience_ms: 0,
         ttl_ms: TTL_MS_MAX,
         trace: None,
         wants_steps: false,
@@ -207,6 +211,7 @@ fn malformed_proposals_are_rejected() {
         content(proto::Content { expires_at_ms: Some(5), ..Default::default() }),
         proto::ProposeRequest { op: vec![1; 17].into(), ..valid() },
         proto::ProposeRequest { timeout_ms: PROPOSAL_TIMEOUT_MS_MAX + 1, ..valid() },
+        proto::ProposeRequest { patience_ms: u32::MAX, ..valid() },
         content(proto::Content { tombstone: true, value: "v".into(), ..Default::default() }),
         content(proto::Content { content_type: "a\nb".into(), ..Default::default() }),
         idempotency(15, 16),

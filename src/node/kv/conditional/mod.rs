@@ -31,6 +31,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use a3_ports::{PeerError, PeerReply};
+use a3_protocol::peers::patience::Timeout;
 use a3_protocol::topology::ring::{Placement, Ring};
 use a3_types::limits::SMALL_VALUE_BYTES_MAX;
 use a3_types::{
@@ -43,6 +44,7 @@ use tokio::time::Instant;
 use super::coordinator::Coordinator;
 use super::request::{ConditionalPut, FailedCondition, Failure, FailureKind, Outcome, Receipt};
 use crate::parts::NodeParts;
+use crate::shared::deadline::Deadline;
 use crate::trace;
 use metrics::Metrics;
 use queue::ProposalQueue;
@@ -90,13 +92,21 @@ impl ConditionalWrites {
     /// After [`FailureKind::TimedOut`], the outcome is unknown. Any other error means that nothing
     /// was written.
     pub async fn put(self: &Arc<Self>, put: ConditionalPut) -> Result<Receipt, Failure> {
+        self.put_patiently(put, Duration::ZERO).await
+    }
+
+    pub(crate) async fn put_patiently(
+        self: &Arc<Self>,
+        put: ConditionalPut,
+        patience: Duration,
+    ) -> Result<Receipt, Failure> {
         let is_delete = put.edit.is_delete();
         let started_at = self.coordinator.begin_operation();
 
         let backpressure = &self.coordinator.backpressure;
         let mut permit = None;
         let result = loop {
-            let result = Box::pin(self.submit(put.clone())).await;
+            let result = Box::pin(self.submit(put.clone(), patience)).await;
             let is_overloaded = result.as_ref().is_err_and(|f| f.is_overloaded(put.edit.size()));
             if !is_overloaded || !backpressure.wait_to_retry(&mut permit, put.deadline).await {
                 break result;
@@ -107,8 +117,12 @@ impl ConditionalWrites {
         result
     }
 
-    async fn submit(self: &Arc<Self>, put: ConditionalPut) -> Result<Receipt, Failure> {
-        let deadline = put.deadline;
+    async fn submit(
+        self: &Arc<Self>,
+        put: ConditionalPut,
+        patience: Duration,
+    ) -> Result<Receipt, Failure> {
+        let deadline = Deadline { at: put.deadline, patience };
         let (verdict, placement) =
             self.route_proposal(self.new_proposal(put), None, deadline).await?;
         self.metrics.record_verdict(&verdict);
@@ -154,7 +168,7 @@ impl ConditionalWrites {
         self: &Arc<Self>,
         proposal: Proposal,
         followers: Vec<Proposal>,
-        timeout: Duration,
+        timeout: impl Into<Timeout>,
     ) -> Result<PeerReply, PeerError> {
         if self.is_stopping.load(Ordering::Relaxed) {
             return Err(PeerError::Refused("the node is stopping".into()));
@@ -163,7 +177,7 @@ impl ConditionalWrites {
             return Err(PeerError::Refused(Degradation::DiskFrozen.describe(self.parts.me)));
         }
 
-        let deadline = Instant::now() + timeout;
+        let deadline = timeout.into().starting_at(Instant::now());
         if !followers.is_empty() {
             return Box::pin(self.serve_sequence(proposal, followers, deadline)).await;
         }

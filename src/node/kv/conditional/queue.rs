@@ -20,10 +20,11 @@ use a3_types::limits::MESH_MESSAGE_BYTES_MAX;
 use a3_types::{IdempotencyId, Key, Proposal, Record, Verdict};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep};
 
 use super::retry_cache::RetryCache;
 use crate::kv::request::Failure;
+use crate::shared::deadline::{Deadline, within};
 use crate::trace::{self, TraceContext};
 
 /// The maximum number of running and waiting operations, across all keys.
@@ -72,7 +73,7 @@ struct KeyQueue {
 struct WaitingOperation {
     ticket_number: u64,
     proposal: Proposal,
-    deadline: Instant,
+    deadline: Deadline,
     trace_context: TraceContext,
     reply: oneshot::Sender<ProposalResult>,
 }
@@ -82,7 +83,7 @@ pub(super) struct ProposalBatch {
     /// Shared with the queue, so that an operation can withdraw from the batch when it times out.
     pub(super) machine: Arc<Mutex<ProposerMachine>>,
     /// The latest deadline among the operations.
-    pub(super) deadline: Instant,
+    pub(super) deadline: Deadline,
     /// The first operation's trace context. A traced operation is always the first in its batch.
     pub(super) trace_context: TraceContext,
     pub(super) reply_senders: Vec<oneshot::Sender<ProposalResult>>,
@@ -93,7 +94,7 @@ pub(super) struct QueueTicket<'a> {
     queue: &'a ProposalQueue,
     key: Key,
     number: u64,
-    deadline: Instant,
+    deadline: Deadline,
     result_receiver: oneshot::Receiver<ProposalResult>,
     /// Whether the caller must spawn a task to process the key's queue, because none is running.
     pub(super) needs_task: bool,
@@ -101,7 +102,11 @@ pub(super) struct QueueTicket<'a> {
 
 impl ProposalQueue {
     /// Returns `None` if the queue already has [`OPERATIONS_MAX`] operations.
-    pub(super) fn enqueue(&self, proposal: Proposal, deadline: Instant) -> Option<QueueTicket<'_>> {
+    pub(super) fn enqueue(
+        &self,
+        proposal: Proposal,
+        deadline: Deadline,
+    ) -> Option<QueueTicket<'_>> {
         let mut keys = self.keys.lock();
         if keys.ticket_count >= OPERATIONS_MAX {
             return None;
@@ -159,8 +164,8 @@ impl ProposalQueue {
             count += 1;
         }
 
-        let deadline =
-            queue.waiting_operations.iter().take(count).map(|next| next.deadline).max()?;
+        let deadlines = queue.waiting_operations.iter().take(count).map(|next| next.deadline);
+        let deadline = deadlines.reduce(Deadline::covering)?;
         let (numbers, proposals, reply_senders): (Vec<_>, Vec<_>, Vec<_>) = queue
             .waiting_operations
             .drain(..count)
@@ -195,10 +200,13 @@ impl ProposalQueue {
 
 impl QueueTicket<'_> {
     /// Waits for the result until the deadline. Returns `None` if the node stopped first.
-    pub(super) async fn wait_for_result(&mut self) -> Option<ProposalResult> {
-        match timeout_at(self.deadline, &mut self.result_receiver).await {
-            Ok(result) => result.ok(),
-            Err(_) => self.withdraw().map(Ok).or_else(|| self.result_receiver.try_recv().ok()),
+    pub(super) async fn wait_for_result(
+        &mut self,
+        is_hopeless: impl Fn() -> bool,
+    ) -> Option<ProposalResult> {
+        match within(self.deadline, is_hopeless, &mut self.result_receiver).await {
+            Some(result) => result.ok(),
+            None => self.withdraw().map(Ok).or_else(|| self.result_receiver.try_recv().ok()),
         }
     }
 
@@ -222,7 +230,8 @@ impl QueueTicket<'_> {
     /// after this operation arrived, so it is safe to report.
     pub(super) async fn delay_rejection(self) -> Option<Option<Record>> {
         let now = Instant::now();
-        let pause = (self.schedule_rejection(now) - now).min(self.deadline.duration_since(now) / 2);
+        let time_left = self.deadline.end().duration_since(now);
+        let pause = (self.schedule_rejection(now) - now).min(time_left / 2);
         if !pause.is_zero() {
             trace::record_note(
                 "pause",
@@ -304,7 +313,7 @@ mod tests {
         let edit = Edit::Write(NewContent::value(vec![0; bytes]));
         let op = OpId(uuid::Uuid::nil());
         let proposal = Proposal { key: key(), condition, edit, op, idempotency: None };
-        queue.enqueue(proposal, Instant::now() + Duration::from_secs(1))
+        queue.enqueue(proposal, (Instant::now() + Duration::from_secs(1)).into())
     }
 
     fn next_batch(queue: &ProposalQueue) -> Option<ProposalBatch> {
@@ -337,8 +346,11 @@ mod tests {
         let _batch = next_batch(&queue);
         let mut waiting = enqueue(&queue, 1).unwrap();
 
-        assert!(matches!(running.wait_for_result().await, Some(Ok(Verdict::Unavailable { .. }))));
-        assert_eq!(waiting.wait_for_result().await, Some(Ok(Verdict::Conflict)));
+        assert!(matches!(
+            running.wait_for_result(|| false).await,
+            Some(Ok(Verdict::Unavailable { .. }))
+        ));
+        assert_eq!(waiting.wait_for_result(|| false).await, Some(Ok(Verdict::Conflict)));
         assert!(next_batch(&queue).is_none());
     }
 

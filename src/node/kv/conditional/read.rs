@@ -7,12 +7,14 @@
 //! like a write, and returns it once a majority has accepted it.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use a3_types::{Condition, Edit, Key, Level, NewContent, NodeNum, OpId, Proposal, Verdict};
 use tokio::time::Instant;
 
 use super::ConditionalWrites;
 use crate::kv::request::{Failure, FailureKind, Get, ReadResult};
+use crate::shared::deadline::Deadline;
 
 impl ConditionalWrites {
     /// Reads a key at `linearizable`.
@@ -20,17 +22,25 @@ impl ConditionalWrites {
     /// # Errors
     /// Fails if too few home replicas replied, or the register could not decide an expiry in time.
     pub async fn get(self: &Arc<Self>, get: Get) -> Result<ReadResult, Failure> {
+        self.get_patiently(get, Duration::ZERO).await
+    }
+
+    pub(crate) async fn get_patiently(
+        self: &Arc<Self>,
+        get: Get,
+        patience: Duration,
+    ) -> Result<ReadResult, Failure> {
         let level = get.level;
         let started_at = self.coordinator.begin_operation();
-        let result = self.read(get).await;
+        let result = self.read(get, patience).await;
         self.coordinator.record_read(level, started_at, &result);
         result
     }
 
-    async fn read(self: &Arc<Self>, get: Get) -> Result<ReadResult, Failure> {
+    async fn read(self: &Arc<Self>, get: Get, patience: Duration) -> Result<ReadResult, Failure> {
         let key = get.key.clone();
-        let deadline = get.deadline;
-        let found = self.coordinator.read(get).await?;
+        let deadline = Deadline { at: get.deadline, patience };
+        let found = self.coordinator.read(get, patience).await?;
         if !found.record.as_ref().is_some_and(|record| record.version.is_expiry()) {
             return Ok(found);
         }
@@ -71,9 +81,9 @@ impl ConditionalWrites {
         let proposal =
             Proposal { condition: Condition::for_settling_register(), ..self.read_proposal(key) };
         if proposer == self.parts.me {
-            let _ = self.propose(proposal, deadline).await;
+            let _ = self.propose(proposal, deadline.into()).await;
         } else {
-            self.forward(proposer, &proposal, deadline, false).await;
+            self.forward(proposer, &proposal, deadline.into(), false).await;
         }
     }
 

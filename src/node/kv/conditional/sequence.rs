@@ -13,12 +13,12 @@ use a3_ports::{Destination, PeerError, PeerReply, PeerRequest};
 use a3_protocol::register::forwarding::is_stored_for_retries;
 use a3_protocol::topology::ring::Ring;
 use a3_types::{Level, NodeNum, OpId, Proposal, ReplyError, Verdict};
-use tokio::time::Instant;
 
-use super::forward::{may_retry, proposer_timeout_ms};
+use super::forward::{may_retry, proposer_timeout};
 use super::propose::{quorum_size, unknown_verdict};
 use super::{ConditionalWrites, client_result, without_large_value};
 use crate::kv::request::{ConditionalPut, Failure, Receipt};
+use crate::shared::deadline::Deadline;
 use crate::trace;
 
 impl ConditionalWrites {
@@ -27,7 +27,7 @@ impl ConditionalWrites {
     pub(crate) async fn put_sequence(
         self: &Arc<Self>,
         puts: &[ConditionalPut],
-        deadline: Instant,
+        deadline: Deadline,
     ) -> Vec<Result<Receipt, Failure>> {
         let started_at = self.coordinator.begin_operation();
         let proposals: Vec<_> = puts.iter().map(|put| self.new_proposal(put.clone())).collect();
@@ -67,7 +67,7 @@ impl ConditionalWrites {
         self: &Arc<Self>,
         first: Proposal,
         mut proposals: Vec<Proposal>,
-        deadline: Instant,
+        deadline: Deadline,
     ) -> Result<PeerReply, PeerError> {
         proposals.insert(0, first);
         let mut verdicts =
@@ -94,20 +94,20 @@ impl ConditionalWrites {
         to: NodeNum,
         ring: &Ring,
         proposals: Vec<Proposal>,
-        deadline: Instant,
+        deadline: Deadline,
     ) -> Vec<Verdict> {
         let Some((first, followers)) = proposals.split_first() else { return Vec::new() };
         self.metrics.forwarded_proposals.increment(proposals.len() as u64);
         let request = PeerRequest::Propose {
             proposal: Box::new(first.clone()),
-            timeout_ms: proposer_timeout_ms(deadline),
+            timeout_ms: proposer_timeout(deadline).pack(),
             trace: trace::current_trace(),
             wants_steps: false,
             followers: followers.to_vec(),
         };
 
         let may_retry = proposals.iter().all(|proposal| may_retry(ring, proposal));
-        let call = self.parts.peers.call(Destination::Member(to), request, deadline);
+        let call = self.parts.peers.call(Destination::Member(to), request, deadline.end());
         let reply = self.await_proposer(to, first, deadline, may_retry, call).await;
 
         match reply {
@@ -136,7 +136,7 @@ impl ConditionalWrites {
         self: &Arc<Self>,
         proposals: &[Proposal],
         lost_proposer: NodeNum,
-        deadline: Instant,
+        deadline: Deadline,
     ) -> Vec<Verdict> {
         let mut verdicts = Vec::new();
         for proposal in proposals {
@@ -152,7 +152,7 @@ impl ConditionalWrites {
     async fn propose_sequence(
         self: &Arc<Self>,
         mut proposals: Vec<Proposal>,
-        deadline: Instant,
+        deadline: Deadline,
     ) -> Vec<Verdict> {
         let Some(ring) = self.ring_for_all(&proposals) else { return Vec::new() };
         let key = proposals[0].key.clone();

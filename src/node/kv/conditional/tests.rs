@@ -392,7 +392,7 @@ async fn writes_and_reads_wait_for_overloaded_replicas() {
     let get = world.get();
     let read = coordinator.backpressure.read(
         |_| coordinator.get(get.clone()),
-        get.deadline,
+        get.deadline.into(),
         || get.deadline,
     );
     let recovery = async {
@@ -462,7 +462,7 @@ async fn sequences_leave_queue_capacity_for_single_writes() {
     let puts = vec![put.clone(); 32];
 
     // Together, these sequences are longer than the queue.
-    let sequences = join_all((0..200).map(|_| proposer.put_sequence(&puts, deadline)));
+    let sequences = join_all((0..200).map(|_| proposer.put_sequence(&puts, deadline.into())));
     let (sequences, single) = tokio::join!(sequences, proposer.put(put));
 
     single.unwrap();

@@ -10,6 +10,7 @@ use tokio::time::Instant;
 
 use super::in_flight::RequestTag;
 use super::steps;
+use crate::shared::deadline::Deadline;
 use crate::shared::reply_inbox::ReplyInbox;
 use crate::trace::debug_log;
 
@@ -20,7 +21,7 @@ pub(super) struct ActiveWrite {
     pub(super) record: Record,
     pub(super) kind: CallKind,
     pub(super) epoch: Epoch,
-    pub(super) deadline: Instant,
+    pub(super) deadline: Deadline,
     pub(super) inbox: Arc<ReplyInbox>,
     /// Incremented whenever the write is resent with a new version or under a new topology.
     pub(super) round: u8,

@@ -10,6 +10,7 @@ use tokio::time::Instant;
 
 use super::Coordinator;
 use super::in_flight::{RequestEvent, RequestTag, RequestsInFlight};
+use crate::shared::deadline::Deadline;
 use crate::shared::reply_inbox::ReplyInbox;
 
 /// A broadcast in progress. Each one has its own inbox, so that a late reply to an earlier request
@@ -18,7 +19,7 @@ pub(crate) struct Broadcast<'a> {
     coordinator: &'a Coordinator,
     inbox: Arc<ReplyInbox>,
     in_flight: RequestsInFlight,
-    deadline: Instant,
+    deadline: Deadline,
 }
 
 impl Coordinator {
@@ -28,7 +29,7 @@ impl Coordinator {
         to: &[NodeNum],
         epoch: Epoch,
         request: &ReplicaRequest,
-        deadline: Instant,
+        deadline: Deadline,
     ) -> Broadcast<'_> {
         self.broadcast_with_kind(CallKind::Client, to, epoch, request, deadline)
     }
@@ -40,7 +41,7 @@ impl Coordinator {
         to: &[NodeNum],
         epoch: Epoch,
         request: &ReplicaRequest,
-        deadline: Instant,
+        deadline: Deadline,
     ) -> Broadcast<'_> {
         let mut broadcast = Broadcast {
             coordinator: self,
@@ -51,7 +52,7 @@ impl Coordinator {
 
         let now = Instant::now();
         for node in to {
-            let timeout = self.parts.health.timeout_before(*node, deadline);
+            let timeout = self.parts.health.timeout_before(*node, deadline.at);
             broadcast.in_flight.on_sent(*node, now, timeout);
             let tag = RequestTag::Query { from: *node }.pack();
             let reply_to = broadcast.inbox.reply_to_request(tag, *node, request);

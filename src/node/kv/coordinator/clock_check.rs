@@ -19,6 +19,7 @@ use tokio::time::Instant;
 use super::Coordinator;
 use crate::clock::WallClock;
 use crate::kv::request::{Failure, FailureKind};
+use crate::shared::deadline::Deadline;
 
 impl Coordinator {
     /// Waits until it is safe to issue a timestamp for a write of `key` at `level`.
@@ -30,7 +31,7 @@ impl Coordinator {
         ring: &Ring,
         key: &Key,
         level: Level,
-        deadline: Instant,
+        deadline: Deadline,
     ) -> Result<(), Failure> {
         if self.parts.clock.check_wall_clock() == WallClock::Confirmed {
             return Ok(());
@@ -49,7 +50,7 @@ impl Coordinator {
         ring: &Ring,
         key: &Key,
         level: Level,
-        deadline: Instant,
+        deadline: Deadline,
     ) -> Result<(), Failure> {
         let clock = &self.parts.clock;
         let placement = ring.placement(ring.token(key).slot());
@@ -96,7 +97,7 @@ impl Coordinator {
                 self.broadcast(&pending, ring.epoch(), &request, deadline)
             });
             let (from, reply) = match round.next_reply().await {
-                Some(received) if Instant::now() < deadline => received,
+                Some(received) if Instant::now() < deadline.end() => received,
                 _ => return Err(timeout_failure(placement, level, agrees)),
             };
 

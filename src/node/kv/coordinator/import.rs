@@ -27,6 +27,7 @@
 
 use std::cmp::Ordering;
 use std::sync::Arc;
+use std::time::Duration;
 
 use a3_ports::{CallKind, Refusal, ReplicaReply};
 use a3_protocol::quorum::{
@@ -42,6 +43,7 @@ use super::Coordinator;
 use super::active_write::write_request;
 use super::in_flight::{RequestEvent, RequestTag, RequestsInFlight};
 use crate::kv::request::{Failure, FailureKind, Get, Put, ReadPurpose, ReadResult};
+use crate::shared::deadline::Deadline;
 use crate::shared::reply_inbox::ReplyInbox;
 use crate::trace;
 
@@ -179,16 +181,17 @@ impl Coordinator {
     pub(crate) async fn import_new(
         self: &Arc<Self>,
         put: Put,
+        patience: Duration,
         earlier_attempt: &mut Option<Arc<Mutex<ActiveImport>>>,
     ) -> Result<ImportOutcome, Failure> {
         if let Some(import) = earlier_attempt {
-            return self.import(import, put.deadline).await;
+            return self.import(import, Deadline { at: put.deadline, patience }).await;
         }
 
         let key = put.key.clone();
         let mut record = None;
         let is_value = put.content != NewContent::Tombstone;
-        let result = self.put_retryable(put, &mut record).await;
+        let result = self.put_retryable(put, patience, &mut record).await;
         *earlier_attempt =
             record.map(|record| Arc::new(Mutex::new(ActiveImport::already_sent(key, record))));
 
@@ -209,7 +212,7 @@ impl Coordinator {
     pub(crate) async fn import(
         self: &Arc<Self>,
         import: &Arc<Mutex<ActiveImport>>,
-        deadline: Instant,
+        deadline: Deadline,
     ) -> Result<ImportOutcome, Failure> {
         let (sender, receiver) = oneshot::channel();
         let coordinator = Arc::clone(self);
@@ -237,7 +240,7 @@ impl Coordinator {
     pub(super) async fn import_until_deadline(
         &self,
         import: &mut ActiveImport,
-        deadline: Instant,
+        deadline: Deadline,
     ) -> Result<ImportOutcome, Failure> {
         let ring = self.parts.ring_for(Level::Quorum)?;
         self.check_clock(&ring, &import.key, Level::Quorum, deadline).await?;
@@ -301,15 +304,16 @@ impl Coordinator {
     async fn check_existing(
         &self,
         import: &mut ActiveImport,
-        deadline: Instant,
+        deadline: Deadline,
     ) -> Result<Option<ImportOutcome>, Failure> {
         let get = Get {
             key: import.key.clone(),
             level: Level::Quorum,
-            deadline,
+            deadline: deadline.at,
             purpose: ReadPurpose::Value,
         };
-        let ReadResult { record: existing, purged_up_to, .. } = self.read(get).await?;
+        let ReadResult { record: existing, purged_up_to, .. } =
+            self.read(get, deadline.patience).await?;
         import.update_skip_reason(existing.as_ref(), purged_up_to);
 
         if let Some(existing) = &existing
@@ -339,7 +343,7 @@ impl Coordinator {
         &self,
         import: &mut ActiveImport,
         mut ring: Arc<Ring>,
-        deadline: Instant,
+        deadline: Deadline,
     ) -> Result<ImportOutcome, Failure> {
         loop {
             let may_have_created = import.was_sent && import.was_absent;
@@ -402,7 +406,7 @@ impl Coordinator {
         inbox: &Arc<ReplyInbox>,
         in_flight: &mut RequestsInFlight,
         epoch: Epoch,
-        deadline: Instant,
+        deadline: Deadline,
         requests: &[WriteToSend],
     ) {
         let now = Instant::now();
@@ -413,7 +417,7 @@ impl Coordinator {
             if let RequestTag::Hint { .. } = tag {
                 self.metrics.fallback_requests.increment(1);
             }
-            let timeout = self.parts.health.timeout_before(to, deadline);
+            let timeout = self.parts.health.timeout_before(to, deadline.end());
             in_flight.on_sent(to, now, timeout + transfer_allowance);
             self.send(CallKind::Client, to, epoch, deadline, request, inbox.reply_to(tag.pack()));
         }

@@ -7,6 +7,7 @@ use a3_types::{NodeNum, TraceStepKind};
 use smallvec::SmallVec;
 use tokio::time::{Instant, timeout_at};
 
+use crate::shared::deadline::{Deadline, next_check};
 use crate::shared::health::PeerHealthTable;
 use crate::shared::reply_inbox::ReplyInbox;
 
@@ -113,29 +114,31 @@ impl RequestsInFlight {
     }
 
     /// Waits until a reply arrives, a request times out or the deadline passes. Replies and
-    /// timeouts are also reported to the peer health table.
+    /// timeouts are also reported to the peer health table. The list of nodes that have timed out
+    /// may be empty.
     pub(super) async fn next_event(
         &mut self,
         inbox: &ReplyInbox,
-        deadline: Instant,
+        deadline: Deadline,
         health: &PeerHealthTable,
     ) -> RequestEvent {
         self.next_event_with_progress(inbox, deadline, health, |_| None).await
     }
 
     /// Like [`Self::next_event`], but a request's timeout starts over whenever its node makes
-    /// progress. The list of nodes that have timed out may therefore be empty.
+    /// progress.
     pub(super) async fn next_event_with_progress(
         &mut self,
         inbox: &ReplyInbox,
-        deadline: Instant,
+        deadline: Deadline,
         health: &PeerHealthTable,
         progress_at: impl Fn(NodeNum) -> Option<Instant>,
     ) -> RequestEvent {
         let tagged_reply = match inbox.try_next() {
             Some(tagged_reply) => Some(tagged_reply),
             None => {
-                let wake_at = self.next_timeout().map_or(deadline, |t| t.min(deadline));
+                let check_at = next_check(deadline);
+                let wake_at = self.next_timeout().map_or(check_at, |at| at.min(check_at));
                 timeout_at(wake_at, inbox.next()).await.ok()
             }
         };
@@ -144,41 +147,43 @@ impl RequestsInFlight {
         // same moment as the whole operation, and the result should not depend on which timer fires
         // first.
         let now = Instant::now();
-        match tagged_reply.filter(|(_, reply)| reply.is_ok() || now < deadline) {
-            Some((tag, reply)) => {
-                let tag = RequestTag::unpack(tag);
-                if let Some(round_trip) = self.on_reply(tag.replying_node(), now)
-                    && reply.is_ok()
-                {
-                    health.on_reply(tag.replying_node(), round_trip);
-                }
-                RequestEvent::Reply(tag, reply)
+        let has_ended = now >= deadline.end();
+        if let Some((tag, reply)) = tagged_reply.filter(|(_, reply)| reply.is_ok() || !has_ended) {
+            let tag = RequestTag::unpack(tag);
+            if let Some(round_trip) = self.on_reply(tag.replying_node(), now)
+                && reply.is_ok()
+            {
+                health.on_reply(tag.replying_node(), round_trip);
             }
-            None if now >= deadline => {
-                if let Some(round) = inbox.round_recorder() {
-                    round.recorder().record_note("deadline", "the request timed out");
-                }
-                RequestEvent::DeadlinePassed
+            return RequestEvent::Reply(tag, reply);
+        }
+
+        // Before patience ends, report the remaining timeouts, because another node may be left to
+        // ask.
+        self.postpone_timeouts(deadline.at, progress_at);
+        let has_passed = deadline.has_passed(now, || self.awaits_only_silent_nodes(health));
+        let timed_out = self.take_timeouts(|at| has_passed || at <= now);
+        if has_ended || (has_passed && timed_out.is_empty()) {
+            if let Some(round) = inbox.round_recorder() {
+                round.recorder().record_note("deadline", "the request timed out");
             }
-            None => {
-                self.postpone_timeouts(deadline, progress_at);
-                let silent = self.take_timeouts(now);
-                for node in &silent {
-                    health.on_timeout(*node);
-                }
-                if let Some(round) = inbox.round_recorder() {
-                    for node in &silent {
-                        round.recorder().record_peer_step(
-                            TraceStepKind::NoReply,
-                            *node,
-                            "slow",
-                            "no reply yet",
-                        );
-                    }
-                }
-                RequestEvent::NodesTimedOut(silent)
+            return RequestEvent::DeadlinePassed;
+        }
+
+        for node in &timed_out {
+            health.on_timeout(*node);
+            if let Some(round) = inbox.round_recorder() {
+                let recorder = round.recorder();
+                recorder.record_peer_step(TraceStepKind::NoReply, *node, "slow", "no reply yet");
             }
         }
+        RequestEvent::NodesTimedOut(timed_out)
+    }
+
+    fn awaits_only_silent_nodes(&self, health: &PeerHealthTable) -> bool {
+        // A driver may also await a request of an earlier round, which is not listed here.
+        !self.pending.is_empty()
+            && self.pending.iter().all(|request| health.is_silent(request.node))
     }
 
     /// Removes the node's pending request and returns its round-trip time.
@@ -209,11 +214,11 @@ impl RequestsInFlight {
         }
     }
 
-    /// Returns the nodes whose requests have timed out since the previous call.
-    fn take_timeouts(&mut self, now: Instant) -> SmallVec<[NodeNum; 4]> {
+    /// Returns the nodes whose timeouts are due, and have not been returned before.
+    fn take_timeouts(&mut self, is_due: impl Fn(Instant) -> bool) -> SmallVec<[NodeNum; 4]> {
         let mut silent = SmallVec::new();
         for request in &mut self.pending {
-            if request.times_out_at.is_some_and(|at| at <= now) {
+            if request.times_out_at.is_some_and(&is_due) {
                 request.times_out_at = None;
                 silent.push(request.node);
             }
@@ -249,8 +254,8 @@ mod tests {
         assert_eq!(in_flight.next_timeout(), Some(start + Duration::from_millis(50)));
 
         let at = start + Duration::from_millis(60);
-        assert_eq!(in_flight.take_timeouts(at).as_slice(), [NodeNum(1)]);
-        assert!(in_flight.take_timeouts(at).is_empty());
+        assert_eq!(in_flight.take_timeouts(|due| due <= at).as_slice(), [NodeNum(1)]);
+        assert!(in_flight.take_timeouts(|due| due <= at).is_empty());
         assert_eq!(in_flight.next_timeout(), Some(start + Duration::from_millis(80)));
 
         assert_eq!(in_flight.on_reply(NodeNum(1), at), Some(Duration::from_millis(60)));

@@ -138,7 +138,9 @@ impl LateReplyTracker {
         let mut unfinished = VecDeque::new();
         for mut write in writes {
             self.drain(&mut write);
-            if write.machine.has_pending_replies() && now < write.deadline {
+            let is_hopeless =
+                || write.machine.awaited_nodes().all(|node| self.parts.health.is_silent(node));
+            if write.machine.has_pending_replies() && !write.deadline.has_passed(now, is_hopeless) {
                 unfinished.push_back(write);
             } else {
                 self.finish(&write);

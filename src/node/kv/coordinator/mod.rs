@@ -36,6 +36,7 @@ use tokio::time::Instant;
 
 use crate::kv::backpressure::Backpressure;
 use crate::parts::NodeParts;
+use crate::shared::deadline::Deadline;
 use crate::trace;
 
 pub(crate) use broadcast::Broadcast;
@@ -101,11 +102,11 @@ impl Coordinator {
         kind: CallKind,
         to: NodeNum,
         epoch: Epoch,
-        deadline: Instant,
+        deadline: Deadline,
         request: ReplicaRequest,
         reply_to: ReplyTo,
     ) {
-        let deadline = Some(deadline);
+        let deadline = Some(deadline.end());
         let trace = trace::current_trace();
         self.parts.peers.send(to, ReplicaCall { epoch, request, deadline, kind, trace }, reply_to);
     }

@@ -1,4 +1,5 @@
-//! Probes: small reads that measure the round-trip time to each peer and sample its clock.
+//! Probes: small reads that measure the round-trip time to each peer, sample its clock, and show
+//! whether it is silent.
 //!
 //! Peers are probed round-robin, so each node of a healthy cluster sends two probes per second
 //! regardless of the cluster's size. A peer whose health is in doubt is probed four times per
@@ -7,13 +8,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use a3_ports::{ReadPart, ReplicaRequest};
-use a3_types::{Key, NodeNum};
+use a3_ports::{Refusal, ReplicaReply, ReplicaRequest};
+use a3_types::NodeNum;
 use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::Coordinator;
+use super::{Broadcast, Coordinator};
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 /// How long to wait for a probe's reply. A later reply suggests that the peer was paused, so it
@@ -67,10 +68,24 @@ impl Coordinator {
     }
 
     async fn probe(&self, node: NodeNum) {
+        let health = &self.parts.health;
         let sent_at = Instant::now();
-        let has_replied =
-            self.count_responsive_peers(&[node], 1, sent_at + PROBE_TIMEOUT).await == 1;
-        self.parts.health.on_probe(node, has_replied.then(|| sent_at.elapsed()));
+        let Some(mut replies) = self.send_probes(&[node], sent_at + PROBE_TIMEOUT) else { return };
+        health.on_probe_sent(node);
+
+        match replies.next_reply().await {
+            Some((_, Ok(reply))) => {
+                health.on_probe(node, Some(sent_at.elapsed()));
+                health
+                    .set_disk_frozen(node, reply == ReplicaReply::Refused(Refusal::WritesStopped));
+            }
+            _ => health.on_probe(node, None),
+        }
+    }
+
+    fn send_probes(&self, peers: &[NodeNum], deadline: Instant) -> Option<Broadcast<'_>> {
+        let request = ReplicaRequest::probe()?;
+        Some(self.broadcast(peers, self.parts.routing.epoch(), &request, deadline.into()))
     }
 
     /// Probes `peers` and returns the number of replies. Stops waiting once it has `enough`.
@@ -80,10 +95,7 @@ impl Coordinator {
         enough: usize,
         deadline: Instant,
     ) -> usize {
-        // Any reply counts, including a refusal from a peer that does not store this key.
-        let Ok(key) = Key::new("probe") else { return 0 };
-        let request = ReplicaRequest::Read { key, part: ReadPart::Version, hints: false };
-        let mut replies = self.broadcast(peers, self.parts.routing.epoch(), &request, deadline);
+        let Some(mut replies) = self.send_probes(peers, deadline) else { return 0 };
 
         let mut count = 0;
         for _ in peers {

@@ -13,6 +13,7 @@
 //! progress.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use a3_ports::{CallKind, ReplicaReply, ReplicaRequest};
 use a3_protocol::quorum::{QuorumState, ReadMachine, ReadToSend, WriteMachine};
@@ -25,13 +26,14 @@ use super::in_flight::{RequestEvent, RequestTag, RequestsInFlight};
 use super::metrics::ClientOperation;
 use super::{Coordinator, steps};
 use crate::kv::request::{Failure, FailureKind, Get, ReadPurpose, ReadResult};
+use crate::shared::deadline::Deadline;
 use crate::shared::reply_inbox::ReplyInbox;
 
 struct ActiveRead {
     machine: ReadMachine,
     key: Key,
     epoch: Epoch,
-    deadline: Instant,
+    deadline: Deadline,
     inbox: Arc<ReplyInbox>,
 }
 
@@ -50,9 +52,17 @@ impl Coordinator {
     /// Fails if too few replicas replied for the level, or their differences could not be repaired
     /// in time.
     pub async fn get(&self, get: Get) -> Result<ReadResult, Failure> {
+        self.get_patiently(get, Duration::ZERO).await
+    }
+
+    pub(crate) async fn get_patiently(
+        &self,
+        get: Get,
+        patience: Duration,
+    ) -> Result<ReadResult, Failure> {
         let level = get.level;
         let started_at = self.begin_operation();
-        let result = self.read(get).await;
+        let result = self.read(get, patience).await;
         self.record_read(level, started_at, &result);
         result
     }
@@ -70,12 +80,13 @@ impl Coordinator {
 
     /// Like [`Self::get`], but accepts any level. If a linearizable read finds that the value has
     /// expired, the caller must confirm the expiry through Paxos before reporting it to a client.
-    pub(crate) async fn read(&self, get: Get) -> Result<ReadResult, Failure> {
+    pub(crate) async fn read(&self, get: Get, patience: Duration) -> Result<ReadResult, Failure> {
+        let deadline = Deadline { at: get.deadline, patience };
         let mut ring = self.parts.ring_for(get.level)?;
         loop {
             // Ask R replicas, and wait until the state machine has an outcome. The loop starts over
             // if the topology changes during the read.
-            let mut read = self.new_read(&get, &ring);
+            let mut read = self.new_read(&get, &ring, deadline);
             let requests = read.machine.start(&self.parts.health.view(), &self.reachability());
 
             match self.drive_read(&mut read, requests).await {
@@ -98,7 +109,7 @@ impl Coordinator {
                     }
                 }
                 ReadOutcome::NewerTopology(topology) => {
-                    ring = self.parts.adopt_topology(topology, get.level, get.deadline).await?
+                    ring = self.parts.adopt_topology(topology, get.level, deadline).await?
                 }
                 ReadOutcome::Finished(_) => {
                     return Err(read_failure(&read, FailureKind::Unavailable));
@@ -108,7 +119,7 @@ impl Coordinator {
         }
     }
 
-    fn new_read(&self, get: &Get, ring: &Ring) -> ActiveRead {
+    fn new_read(&self, get: &Get, ring: &Ring, deadline: Deadline) -> ActiveRead {
         let placement = Arc::clone(ring.placement(ring.token(&get.key).slot()));
         let now = self.parts.clock.median_time().earlier;
         let wants_copies = get.purpose == ReadPurpose::CompareCopies;
@@ -122,7 +133,7 @@ impl Coordinator {
                 .with_cached_record(cached),
             key: get.key.clone(),
             epoch: ring.epoch(),
-            deadline: get.deadline,
+            deadline,
             inbox: ReplyInbox::for_current_request(),
         }
     }
@@ -202,7 +213,7 @@ impl Coordinator {
                 self.metrics.fallback_requests.increment(1);
             }
 
-            let mut timeout = self.parts.health.timeout_before(to, read.deadline);
+            let mut timeout = self.parts.health.timeout_before(to, read.deadline.at);
             if read.machine.has_spare_replica() {
                 timeout = timeout.min(self.parts.health.hedged_read_timeout(to));
             }

@@ -9,6 +9,7 @@
 //! the others time out, the outcome is `unknown`, because repair may still spread that copy.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use a3_ports::{CallKind, PeerError, ReplicaReply};
 use a3_protocol::quorum::{WriteMachine, WriteState, WriteToSend};
@@ -25,6 +26,7 @@ use super::metrics::ClientOperation;
 use super::prior_versions::PriorVersions;
 use super::{Coordinator, steps};
 use crate::kv::request::{Failure, FailureKind, NewContent, Outcome, Put, Receipt};
+use crate::shared::deadline::Deadline;
 use crate::shared::reply_inbox::ReplyInbox;
 use crate::trace::{self, debug_log};
 
@@ -42,21 +44,23 @@ impl Coordinator {
     /// # Errors
     /// The failure includes the write's outcome: `applied`, `not_applied` or `unknown`.
     pub async fn put(&self, put: Put) -> Result<Receipt, Failure> {
-        self.put_retryable(put, &mut None).await
+        self.put_retryable(put, Duration::ZERO, &mut None).await
     }
 
-    /// Like [`Self::put`], but for callers that retry. If the write fails but may have reached a
-    /// replica, its record is left in `maybe_stored` so that the retry can reuse the version.
-    pub(super) async fn put_retryable(
+    /// Like [`Self::put`], but with patience. If the write fails but may have reached a replica,
+    /// its record is left in `maybe_stored` so that a retry can reuse the version.
+    pub(crate) async fn put_retryable(
         &self,
         put: Put,
+        patience: Duration,
         maybe_stored: &mut Option<Record>,
     ) -> Result<Receipt, Failure> {
         let level = put.level;
         let is_delete = matches!(put.content, NewContent::Tombstone);
+        let deadline = Deadline { at: put.deadline, patience };
 
         let started_at = self.begin_operation();
-        let result = self.write(put, maybe_stored).await;
+        let result = self.write(put, deadline, maybe_stored).await;
         self.record_write(is_delete, level, started_at, &result);
         result
     }
@@ -81,21 +85,26 @@ impl Coordinator {
         }
     }
 
-    async fn write(&self, put: Put, maybe_stored: &mut Option<Record>) -> Result<Receipt, Failure> {
+    async fn write(
+        &self,
+        put: Put,
+        deadline: Deadline,
+        maybe_stored: &mut Option<Record>,
+    ) -> Result<Receipt, Failure> {
         let not_applied = |kind| Failure::unsent(kind, put.level).not_applied();
         let mut ring = self.parts.ring_for(put.level).map_err(Failure::not_applied)?;
 
         // 1. Choose a version. The newest timestamp wins, so the clock must be plausible. A
         //    linearizable write also asks a majority for the version that it has to exceed.
-        self.check_clock(&ring, &put.key, put.level, put.deadline).await?;
+        self.check_clock(&ring, &put.key, put.level, deadline).await?;
         let mut prior = PriorVersions::default();
         if put.level == Level::Linearizable {
             // Boxed to keep the future small for writes at other levels.
-            (ring, prior) = Box::pin(self.read_prior_versions(ring, &put)).await?;
+            (ring, prior) = Box::pin(self.read_prior_versions(ring, &put, deadline)).await?;
         }
         let version = self
             .parts
-            .new_version(&ring, prior.newest_version.hlc, put.deadline)
+            .new_version(&ring, prior.newest_version.hlc, deadline)
             .await
             .map_err(not_applied)?;
 
@@ -113,7 +122,7 @@ impl Coordinator {
             key: put.key,
             kind: CallKind::Client,
             epoch: ring.epoch(),
-            deadline: put.deadline,
+            deadline,
             inbox: ReplyInbox::for_current_request(),
             round: 0,
             trace: trace::current_trace(),
@@ -177,7 +186,7 @@ impl Coordinator {
                     end = self.drive_write(write, requests).await;
                 }
                 WriteOutcome::Finished(_) if should_retry_after_overload(write) => {
-                    if !self.backpressure.wait_to_retry(&mut permit, write.deadline).await {
+                    if !self.backpressure.wait_to_retry(&mut permit, write.deadline.at).await {
                         return Err(self.fail_write(write, false));
                     }
                     let requests = write.machine.retry_overloaded();
@@ -223,7 +232,7 @@ impl Coordinator {
         record: Record,
         kind: CallKind,
         epoch: Epoch,
-        deadline: Instant,
+        deadline: Deadline,
     ) -> Result<Vec<NodeNum>, Failure> {
         let write = ActiveWrite {
             machine,
@@ -303,10 +312,11 @@ impl Coordinator {
                     (to, Some(target))
                 }
             };
-            let timeout = self.parts.health.timeout_before(to, write.deadline);
+            // A hint costs a disk write, so count the patience as time that is left.
+            let timeout = self.parts.health.timeout_before(to, write.deadline.end());
             in_flight.on_sent(to, now, timeout + transfer_allowance);
             debug_log::request_sent(to, target, &write.key, write.machine.version());
-            write.send(&*self.parts.peers, outgoing, Some(write.deadline));
+            write.send(&*self.parts.peers, outgoing, Some(write.deadline.end()));
         }
     }
 

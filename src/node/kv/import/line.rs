@@ -5,10 +5,13 @@ use std::time::Duration;
 
 use a3_ports::{Refusal, log};
 use a3_protocol::peers::median_clock::MedianTime;
+use a3_protocol::peers::patience::patience_for;
 use a3_protocol::quorum::ImportVerdict;
 use a3_protocol::replica::excessive_skew_ms;
 use a3_types::limits::transfer_time;
-use a3_types::{ClusterId, Condition, Content, Edit, EntityTags, Hlc, Key, Level, Record, Ttl};
+use a3_types::{
+    ClusterId, Condition, Content, Edit, EntityTags, Hlc, IdempotencyId, Key, Level, Record, Ttl,
+};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -17,8 +20,9 @@ use super::{
 };
 use crate::Node;
 use crate::kv::coordinator::{ActiveImport, ImportOutcome};
-use crate::kv::request::{ConditionalPut, Failure, FailureKind, NewContent, Put};
+use crate::kv::request::{ConditionalPut, Failure, FailureKind, NewContent, Put, Write};
 use crate::shared::backoff::Backoff;
+use crate::shared::deadline::Deadline;
 
 const RETRY_BACKOFF: Backoff =
     Backoff { initial_delay: Duration::from_millis(50), max_delay: Duration::from_secs(1) };
@@ -40,6 +44,9 @@ enum LineWrite {
     /// Content to write under a new version. The second field holds the record that an earlier
     /// attempt may have stored, so that a retry reuses its version.
     NewVersion(NewContent, Option<Arc<Mutex<ActiveImport>>>),
+    /// Content to write only if the key has no value. The idempotency key lets a retry recognize
+    /// what an earlier attempt has stored.
+    IfAbsent(NewContent, IdempotencyId),
     /// The imported value has already expired, so a tombstone is written in its place.
     Expired(Arc<Mutex<ActiveImport>>),
 }
@@ -56,16 +63,14 @@ impl Node {
             Err(result) => return Ok(result),
         };
 
-        let level = match options.new_writes {
-            WriteMode::Quorum => Level::Quorum,
-            WriteMode::Linearizable | WriteMode::IfAbsent => Level::Linearizable,
-        };
+        let level = options.new_writes.level();
+        let patience = patience_for(options.attempt);
         // An attempt that expires while a large value is still in transit would send it again.
-        let allowance =
-            transfer_time(line.bytes()) + self.request_allowance(&line.key, level, line.bytes());
+        let allowance = transfer_time(line.bytes())
+            + self.distance_allowance(&line.key, level, line.bytes(), patience);
 
         // The first attempt gets its full time, so that a longer timeout helps on a very slow link.
-        let mut deadline = Instant::now() + options.attempt + allowance;
+        let mut deadline = Deadline { at: Instant::now() + options.attempt + allowance, patience };
         let give_up_at = Instant::now() + LINE_TIMEOUT + allowance;
         let mut attempts = 0;
         loop {
@@ -76,7 +81,7 @@ impl Node {
                 return Ok(LineResult::Refused(refusal));
             }
 
-            match self.import_once(line, &mut write, options.new_writes, deadline).await {
+            match self.import_once(line, &mut write, level, deadline).await {
                 Ok(result) => return Ok(result),
                 Err(failure) if Instant::now() + delay >= give_up_at || self.is_stopping() => {
                     return Err(failure);
@@ -88,7 +93,7 @@ impl Node {
 
             sleep(delay).await;
             attempts += 1;
-            deadline = (Instant::now() + options.attempt + allowance).min(give_up_at);
+            deadline.at = (Instant::now() + options.attempt + allowance).min(give_up_at);
         }
     }
 
@@ -96,8 +101,8 @@ impl Node {
         &self,
         line: &ImportLine,
         write: &mut LineWrite,
-        new_writes: WriteMode,
-        deadline: Instant,
+        level: Level,
+        deadline: Deadline,
     ) -> Result<LineResult, Failure> {
         self.check_joined(Level::Quorum)?;
 
@@ -105,15 +110,17 @@ impl Node {
             LineWrite::NewVersion(content, earlier_attempt) => {
                 let key = line.key.clone();
                 let content = content.clone();
-                let level = match new_writes {
-                    WriteMode::Quorum => Level::Quorum,
-                    WriteMode::Linearizable => Level::Linearizable,
-                    WriteMode::IfAbsent => {
-                        return Box::pin(self.import_if_absent(key, content, deadline)).await;
-                    }
-                };
-                let put = Put { key, content, level, deadline };
-                self.coordinator.import_new(put, earlier_attempt).await?
+                let put = Put { key, content, level, deadline: deadline.at };
+                self.coordinator.import_new(put, deadline.patience, earlier_attempt).await?
+            }
+            LineWrite::IfAbsent(content, idempotency) => {
+                let write = self.import_if_absent(
+                    line.key.clone(),
+                    content.clone(),
+                    *idempotency,
+                    deadline,
+                );
+                return Box::pin(write).await;
             }
             LineWrite::OriginalVersion(active_import) => {
                 self.coordinator.import(active_import, deadline).await?
@@ -158,13 +165,15 @@ impl Node {
         &self,
         key: Key,
         content: NewContent,
-        deadline: Instant,
+        idempotency: IdempotencyId,
+        deadline: Deadline,
     ) -> Result<LineResult, Failure> {
         let condition = Condition { if_none_match: Some(EntityTags::Any), ..Condition::default() };
         let edit = Edit::Write(content);
-        let put = ConditionalPut { key, condition, edit, idempotency: None, deadline };
+        let idempotency = Some(idempotency);
+        let put = ConditionalPut { key, condition, edit, idempotency, deadline: deadline.at };
 
-        match self.put_if(put).await {
+        match self.write_patiently(Write::Conditional(put), deadline.patience).await {
             Ok(_) => Ok(LineResult::Stored),
             Err(failure) if failure.kind == FailureKind::ConditionFailed => {
                 Ok(LineResult::Older(Some(SkipReason::ValueChanged)))
@@ -181,7 +190,15 @@ impl Node {
         options: Options,
     ) -> Result<LineWrite, LineResult> {
         let now = self.parts.clock.median_time();
-        let new_write = |content| LineWrite::NewVersion(content, None);
+        let new_write = |content| match options.new_writes {
+            WriteMode::Quorum | WriteMode::Linearizable => LineWrite::NewVersion(content, None),
+            WriteMode::IfAbsent => {
+                // The key is random, because importing the same line again is a new write.
+                let key = self.parts.entropy.uuid().as_u128();
+                LineWrite::IfAbsent(content, IdempotencyId { key, request: 0 })
+            }
+        };
+
         match &line.entry {
             ImportEntry::New { content, expires_at_ms } => {
                 new_content(content.clone(), *expires_at_ms, now).map(new_write)

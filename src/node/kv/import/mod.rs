@@ -75,6 +75,15 @@ pub enum WriteMode {
     IfAbsent,
 }
 
+impl WriteMode {
+    fn level(self) -> Level {
+        match self {
+            WriteMode::Quorum => Level::Quorum,
+            WriteMode::Linearizable | WriteMode::IfAbsent => Level::Linearizable,
+        }
+    }
+}
+
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
     /// Whether every line is given a new version, even if the line specifies one.

@@ -193,6 +193,12 @@ impl RequestValidator<'_> {
     /// Returns the key's token and the newest timestamp in the request, or why the request is
     /// rejected.
     fn check(&self, request: &ReplicaRequest) -> Result<(Token, Hlc), Refusal> {
+        let is_disk_frozen = self.replica.parts.health.is_own_disk_frozen();
+        if is_disk_frozen && request.is_probe() {
+            // Tell the peer to stop waiting for the writes that hang. Gossip would take seconds.
+            return Err(Refusal::WritesStopped);
+        }
+
         let token = self.ring.token(request.key());
         if !self.is_responsible_for(request, token) {
             return Err(Refusal::NotMember);
@@ -200,7 +206,7 @@ impl RequestValidator<'_> {
         if self.replica.parts.slots_with_missed_purge(self.ring.topology()).contains(token.slot()) {
             return Err(Refusal::NotReady);
         }
-        if request.is_write() && self.replica.parts.health.is_own_disk_frozen() {
+        if is_disk_frozen && request.is_write() {
             // Fail fast, so that the coordinator does not wait for this node.
             return Err(Refusal::WritesStopped);
         }

@@ -6,10 +6,12 @@ use std::time::Duration;
 
 use a3_ports::testing::{DiskAccess, DiskState, MapRows, ModelStore, Rows, StoreFuture};
 use a3_ports::{ChangeLog, Hint, ReplicaReply, ReplicaRequest, StoreError, Submissions};
-use a3_types::{Floor, Hlc, Identity, InstanceId, Key, NodeNum, Record, Slot, SlotFloor};
+use a3_types::{
+    Floor, Hlc, Identity, InstanceId, Key, NodeNum, Record, Slot, SlotFloor, StorageHealth,
+};
 use futures_util::FutureExt;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
 use super::CLUSTER;
@@ -34,6 +36,7 @@ pub(crate) struct FakeStore {
     batches: Mutex<Vec<usize>>,
     time: Mutex<Hlc>,
     is_set_aside: AtomicBool,
+    stuck_since: Mutex<Option<Instant>>,
 }
 
 impl FakeStore {
@@ -58,6 +61,7 @@ impl FakeStore {
             batches: Mutex::default(),
             time: Mutex::default(),
             is_set_aside: AtomicBool::default(),
+            stuck_since: Mutex::default(),
         })))
     }
 
@@ -65,6 +69,11 @@ impl FakeStore {
     /// `None`.
     pub(crate) fn fail_with(&self, error: Option<StoreError>) {
         *self.injected_error.lock() = error;
+    }
+
+    /// Makes the store report that a commit has been hanging since the first such call.
+    pub(crate) fn report_stuck_commit(&self) {
+        self.stuck_since.lock().get_or_insert_with(Instant::now);
     }
 
     /// Executes a replica request and returns its reply.
@@ -165,6 +174,11 @@ impl DiskAccess for FakeStore {
 
     fn reply<T: Send + 'static>(&self, read: T) -> StoreFuture<T> {
         std::future::ready(self.injected_error.lock().clone().map_or(Ok(read), Err)).boxed()
+    }
+
+    fn vitals(&self) -> StorageHealth {
+        let commit_delay = self.stuck_since.lock().map(|since| since.elapsed()).unwrap_or_default();
+        StorageHealth { commit_delay, ..StorageHealth::default() }
     }
 
     fn set_time(&self, now: Hlc) {

@@ -261,7 +261,9 @@ impl ImportMachine {
         if self.may_send_hints() && self.home_replies.meets_with(Level::Quorum, has_record, hints) {
             return ImportState::Decided(self.stored_or_unchanged());
         }
-        if self.home_replies.any(Reply::may_still_arrive) || self.hints.has_pending_replies() {
+        if self.home_replies.any(Reply::may_still_arrive)
+            || self.hints.awaited_holders().next().is_some()
+        {
             return ImportState::Waiting;
         }
 

@@ -406,7 +406,13 @@ impl WriteMachine {
 
     /// Whether some reply is still missing.
     pub fn has_pending_replies(&self) -> bool {
-        self.home_replies.any(Reply::may_still_arrive) || self.hints.has_pending_replies()
+        self.awaited_nodes().next().is_some()
+    }
+
+    /// Returns the home replicas and fallbacks whose reply is still missing.
+    pub fn awaited_nodes(&self) -> impl Iterator<Item = NodeNum> {
+        let homes = self.home_replies.iter().filter(|(_, reply)| reply.may_still_arrive());
+        homes.map(|(node, _)| node).chain(self.hints.awaited_holders())
     }
 
     /// Returns best-effort hints for the home replicas that have neither a copy nor a hint. Call it

@@ -37,7 +37,7 @@ impl World {
 
     async fn attempt(&self, import: &mut ActiveImport) -> Result<ImportOutcome, Failure> {
         let deadline = Instant::now() + Duration::from_secs(1);
-        self.coordinator.import_until_deadline(import, deadline).await
+        self.coordinator.import_until_deadline(import, deadline.into()).await
     }
 
     /// Raises the purge floor of the key's slot on one node.
@@ -377,7 +377,8 @@ async fn rejected_import_is_removed_after_the_client_disconnects() {
     world.net.hold_writes(3, true);
     let import = Arc::new(tokio::sync::Mutex::new(new_import(&key, value(&key, at(5)))));
     {
-        let request = world.coordinator.import(&import, Instant::now() + Duration::from_secs(1));
+        let deadline = Instant::now() + Duration::from_secs(1);
+        let request = world.coordinator.import(&import, deadline.into());
         tokio::pin!(request);
         while world.record_on(1, &key).is_none() {
             assert!(futures_util::poll!(&mut request).is_pending());
@@ -412,22 +413,28 @@ async fn all_attempts_of_a_new_write_have_one_version() {
     };
 
     set_others(Mode::Down);
-    assert!(world.coordinator.import_new(put(), &mut sent).await.is_err());
+    assert!(world.coordinator.import_new(put(), Duration::ZERO, &mut sent).await.is_err());
     assert!(sent.is_none(), "nothing was stored");
 
     set_others(Mode::Silent);
-    let failure = world.coordinator.import_new(put(), &mut sent).await.unwrap_err();
+    let failure = world.coordinator.import_new(put(), Duration::ZERO, &mut sent).await.unwrap_err();
     assert_eq!(failure.outcome, Some(Outcome::Unknown));
     let first = world.record_on(1, &key).unwrap();
 
     set_others(Mode::Up);
-    assert_eq!(world.coordinator.import_new(put(), &mut sent).await.unwrap(), STORED);
+    assert_eq!(
+        world.coordinator.import_new(put(), Duration::ZERO, &mut sent).await.unwrap(),
+        STORED
+    );
     assert_eq!(
         [1, 2, 3].map(|node| world.record_on(node, &key)),
         [(); 3].map(|()| Some(first.clone()))
     );
 
     world.put(&key, "newer", Level::Quorum).await.unwrap();
-    assert_eq!(world.coordinator.import_new(put(), &mut sent).await.unwrap(), OLDER);
+    assert_eq!(
+        world.coordinator.import_new(put(), Duration::ZERO, &mut sent).await.unwrap(),
+        OLDER
+    );
     assert_eq!(world.get(&key, Level::Quorum).await.unwrap(), Some("newer".into()));
 }
