@@ -35,7 +35,7 @@ async function reply(name, ...rest) {
     return { result: await calls[name](...rest) ?? null };
   } catch (error) {
     if (!(error instanceof StoreError)) throw error;
-    return { error: error.message, may_be_applied: error.mayBeApplied };
+    return { error: error.message, kind: error.constructor.name, status: error.status, may_be_applied: error.mayBeApplied };
   }
 }
 

@@ -77,11 +77,17 @@ def is_waiting_or_done(thread: threading.Thread) -> bool:
     return frame is None or frame.f_code.co_name == ("wait" if IS_ASYNC else "block")
 
 
+def cache_set(_store: Any, key: str, value: object) -> None:
+    from a3_store.django import Cache  # Only some projects have Django.
+
+    Cache("", {"OPTIONS": {"prefix": ""}, "KEY_FUNCTION": lambda key, *_: key}).set(key, value)
+
+
 def reply(store: Any, name: str, *arguments: object) -> object:
     try:
         return {"result": CALLS[name](store, *arguments)}
     except a3_store.StoreError as error:
-        return {"error": str(error), "may_be_applied": error.may_be_applied}
+        return {"error": str(error), "kind": type(error).__name__, "status": error.status, "may_be_applied": error.may_be_applied}
 
 
 def stdin_lines() -> Iterator[str]:
@@ -108,6 +114,7 @@ CALLS: dict[str, Any] = {
     "delete": lambda store, key, _: store.delete(key),
     "add": lambda store, key, value: store.add(key, value),
     "create": lambda store, key, value: bool(store.swap(key, None, str(value))),
+    "cache_set": cache_set,
     "burst": burst,
     "overlap": overlap,
     "lead": lead,

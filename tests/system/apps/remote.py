@@ -18,6 +18,8 @@ KINDS = ("blocking", "async", "js")
 @dataclass
 class Raised(Exception):
     error: str
+    kind: str
+    status: int
     may_be_applied: bool
 
     def __str__(self) -> str:
@@ -40,9 +42,9 @@ class Remote:
 class Project:
     """A directory outside the checkout, with both packages installed."""
 
-    def __init__(self, folder: pathlib.Path, clients: pathlib.Path = CLIENTS) -> None:
+    def __init__(self, folder: pathlib.Path, clients: pathlib.Path = CLIENTS, python_packages: tuple[str, ...] = ()) -> None:
         node_app(folder, clients=clients)
-        self.python = python_app(folder, clients=clients)
+        self.python = python_app(folder, *python_packages, clients=clients)
         self.folder = folder
         for name in ("python/tests/remote.py", "python/tests/both.py", "js/tests/remote.mjs"):
             shutil.copy(CLIENTS / name, folder)
