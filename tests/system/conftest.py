@@ -12,14 +12,12 @@ import zlib
 from collections.abc import Generator, Iterator
 
 import pytest
-from cluster import DEFAULT_SETTINGS, die_with_parent, program
+from cluster import die_with_parent, program
 from isolation import isolate_case, temporary_directory
 from journal import Entry, Journal
 from packages import use_oldest_runtimes
 from release import COMMITS, Release
 
-# This is below the ten seconds that the cases wait for a response.
-GENEROUS_TIMEOUT = "5s"
 SLOWEST_CASES_SHOWN = 10
 
 
@@ -50,9 +48,6 @@ def options(pytestconfig: pytest.Config) -> argparse.Namespace:
 @pytest.fixture(autouse=True)
 def surroundings(request: pytest.FixtureRequest) -> Iterator[None]:
     """Prepares the case's own process."""
-    if not request.node.get_closest_marker("default_timeout"):
-        os.environ["REQUEST_TIMEOUT"] = DEFAULT_SETTINGS["REQUEST_TIMEOUT"] = GENEROUS_TIMEOUT
-
     # The lock is this run's own, because `platforms arm64` starts another run while it holds it.
     with open(os.path.join(tempfile.gettempdir(), "machine.lock"), "a") as machine, temporary_directory(""):
         fcntl.flock(machine, fcntl.LOCK_EX if is_alone(request.node) else fcntl.LOCK_SH)

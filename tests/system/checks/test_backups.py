@@ -111,7 +111,7 @@ def strict_export(node: Node) -> bytes:
 
 
 def move(keys: int, back_up: Step, restore: Step) -> None:
-    old, new = Cluster(rf=3, REQUEST_TIMEOUT="10s"), Cluster(count=4, rf=2, REQUEST_TIMEOUT="10s")
+    old, new = Cluster(rf=3), Cluster(count=4, rf=2)
     with tempfile.TemporaryDirectory(prefix="a3-backups-") as folder:
         try:
             operator, first = Operator(str(old.start_for_load(True)), pathlib.Path(folder, "all")), old.nodes[0]

@@ -21,7 +21,7 @@ def running(home: pathlib.Path, *options: str) -> Iterator[str]:
     home.mkdir(exist_ok=True)
     log = home / "dev.log"
     log.write_text("")
-    process = spawn([program(), "dev", *options], log, {"TMPDIR": str(home), "REQUEST_TIMEOUT": "10s"})
+    process = spawn([program(), "dev", *options], log, {"TMPDIR": str(home)})
     try:
         wait_until("a3 dev is ready", lambda: "Ctrl-C" in log.read_text() or process.poll() is not None, DEADLINE)
         assert process.poll() is None, log.read_text()

@@ -316,7 +316,6 @@ def test_packages() -> None:
         finish(start_tests(), 300)
 
 
-@pytest.mark.default_timeout
 def test_killed_node() -> None:
     """Both packages pass their tests even if their preferred node is killed while they hold a lock."""
     with secured() as cluster:
@@ -333,7 +332,6 @@ def test_routes() -> None:
         run_routed(cluster)
 
 
-@pytest.mark.default_timeout
 def test_crowd(options: argparse.Namespace) -> None:
     """Clients in both languages increment, swap, lock and watch keys while nodes are killed, paused and added."""
     with secured() as cluster:

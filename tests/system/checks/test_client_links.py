@@ -19,8 +19,6 @@ from cluster import Cluster, aim, check, create_token, note, program, run, wait_
 from faults.network import Network
 from release import Release
 
-pytestmark = pytest.mark.default_timeout
-
 T = TypeVar("T")
 LATE = [Fate("held", "silence"), Fate("held", "reset"), Fate("held", "502")]
 FATES = [*LATE, *LATE, Fate("delayed"), Fate("never", "silence"), Fate("never", "reset"), Fate("now", "silence"), Fate("now", "reset")]

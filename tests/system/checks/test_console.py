@@ -513,7 +513,7 @@ def test_first_page() -> None:
 
 def test_renewed_ttl() -> None:
     """An edit keeps the expiry time that another client has set in the meantime."""
-    with Cluster(count=1, rf=1, REQUEST_TIMEOUT="10s") as cluster, browsing(refusing="/kv") as browser:
+    with Cluster(count=1, rf=1) as cluster, browsing(refusing="/kv") as browser:
         node = cluster.nodes[0]
         page = opened(browser, node, "keys")
 

@@ -35,7 +35,7 @@ STALLED_WRITES = 120
 WRITES_PER_OUTAGE = 80
 WRITES_PER_SECOND = 20
 
-pytestmark = [pytest.mark.parametrize("rf", [2, 3]), pytest.mark.default_timeout]
+pytestmark = pytest.mark.parametrize("rf", [2, 3])
 
 
 class Tools:

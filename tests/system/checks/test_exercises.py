@@ -12,8 +12,6 @@ import pytest
 from cluster import ROOT, note, program
 from packages import LEFT_BY_TOOLS, python_app
 
-pytestmark = pytest.mark.default_timeout
-
 EXERCISES = pathlib.Path(ROOT, "examples", "exercises")
 ANSWERS = pathlib.Path(ROOT, "tests", "system", "exercises")
 # A run spends much of its time waiting for faults to take effect.

@@ -6,8 +6,6 @@ from collections.abc import Callable
 import pytest
 from faults import ALONE, CASES
 
-pytestmark = pytest.mark.default_timeout
-
 
 @pytest.mark.parametrize("case", [
     pytest.param(case, id=name, marks=pytest.mark.alone if name in ALONE else ()) for name, case in CASES.items()

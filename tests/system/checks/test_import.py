@@ -16,7 +16,6 @@ import shlex
 import subprocess
 from typing import NamedTuple
 
-import pytest
 from cluster import (
     ROOT,
     Client,
@@ -465,7 +464,6 @@ def loopback_bytes() -> int:
     return int(json.loads(run("ip", "-json", "-statistics", "link", "show", "lo"))[0]["stats64"]["tx"]["bytes"])
 
 
-@pytest.mark.default_timeout
 def test_slow_link() -> None:
     """A value is sent to the other replica once, even if that takes longer than REQUEST_TIMEOUT."""
     debian("iproute2", "tc")

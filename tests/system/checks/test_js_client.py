@@ -41,7 +41,6 @@ def test_calls() -> None:
         beside_cluster("node", "--test-reporter=spec", f"{name}.test.mjs")
 
 
-@pytest.mark.default_timeout
 def test_held_writes() -> None:
     """Writes issued after a lost response, and slow uploads."""
     install(SESSIONS)
@@ -68,7 +67,6 @@ def test_fake_timers() -> None:
     beside_cluster("node_modules/.bin/jest", "fake-timers.test.js")
 
 
-@pytest.mark.default_timeout
 def test_oldest_node() -> None:
     """The slow tests pass on Node.js 18, where the gate runs the others."""
     use_oldest_runtimes()
@@ -77,7 +75,6 @@ def test_oldest_node() -> None:
         say(run("node", "--test-reporter=spec", f"{name}.test.mjs", timeout=900))
 
 
-@pytest.mark.default_timeout
 def test_faults() -> None:
     """Calls, mirrors, locks and sessions under every fault that `a3 dev` can inject."""
     install(SESSIONS)

@@ -20,11 +20,8 @@ import urllib.parse
 from collections.abc import Iterator
 from typing import Any, TypeAlias
 
-import pytest
 from browser import Browser, browsing, check_accessible, screenshot
 from cluster import ROOT, SETTINGS, Client, Cluster, Failed, adjacent_ports, check, debian, note, program, say, spawn, wait_until
-
-pytestmark = pytest.mark.default_timeout
 
 # Playwright types.
 Page: TypeAlias = Any
@@ -77,7 +74,7 @@ def dev_cluster(*flags: str, nodes: int = NODES) -> Iterator[Dev]:
         ports = ["--base-port", str(port), "--mesh-base-port", str(port + nodes)]
         options = [*flags, "--nodes", str(nodes), "--dir", os.path.join(folder, "cluster"), *ports]
         env = {name: value for name, value in os.environ.items() if name not in SETTINGS}
-        process = spawn([program(), "dev", *options], log, {**env, "REQUEST_TIMEOUT": "10s"})
+        process = spawn([program(), "dev", *options], log, env)
         dev = Dev(port)
         try:
             wait_until("a3 dev is ready", lambda: process.poll() is not None or dev.ask({"do": "words"}), DEADLINE)

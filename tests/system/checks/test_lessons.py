@@ -15,8 +15,6 @@ import pytest
 from cluster import ROOT, SETTINGS, Skipped, adjacent_ports, debian, npm_with, program, run, say
 from release import Release, since
 
-pytestmark = pytest.mark.default_timeout
-
 # Lessons mostly wait, so a few clusters run side by side. More would starve each other on two cores.
 LESSONS_PER_CLUSTER = 7
 # Some lessons add nodes.

@@ -19,8 +19,6 @@ import time
 import pytest
 from cluster import Client, Cluster, Failed, aim, check, debian, path_of, say, wait_until
 
-pytestmark = pytest.mark.default_timeout
-
 CONNECTIONS = 64
 # The maximum time in seconds for a node to stop, whatever its clients do.
 STOP_SECONDS = 10
@@ -170,7 +168,7 @@ class Clients:
 
 def rolling(options):
     """Each node in turn is restarted by SIGTERM, 64 connections at all of them, then wrk with 64 at another node."""
-    with Cluster(rf=3, REQUEST_TIMEOUT="5s") as cluster:
+    with Cluster(rf=3) as cluster:
         with Clients(cluster.nodes) as clients:
             time.sleep(1)
             for turn, node in enumerate(cluster.nodes * (1 if options.ci else 2)):
@@ -272,7 +270,7 @@ def liveness_at(witness, name):
 def sigterm(options):
     """SIGTERM among requests, idle and slow clients: every answer whole, readiness first, gossip at once, exit 0."""
     for victim_number in range(1 if options.ci else 3):
-        with Cluster(rf=3, REQUEST_TIMEOUT="5s") as cluster:
+        with Cluster(rf=3) as cluster:
             stop_in_the_middle(cluster, cluster.nodes[victim_number])
 
 
@@ -403,7 +401,7 @@ def applied(cluster, victim, answers):
 def overload(_options):
     """SIGTERM of the node that wrk loads with 64 connections: it counts refused connections, and no other error."""
     debian("wrk", "wrk")
-    with Cluster(rf=3, REQUEST_TIMEOUT="5s") as cluster:
+    with Cluster(rf=3) as cluster:
         wrk_keys(cluster)
         for victim in cluster.nodes:
             wrk = Wrk(cluster, victim, 60)
@@ -426,7 +424,7 @@ def overload(_options):
 
 def hints(_options):
     """SIGTERM of a node that keeps hints (RF 2): they are there after its start, and are delivered."""
-    with Cluster(rf=2, REQUEST_TIMEOUT="5s") as cluster:
+    with Cluster(rf=2) as cluster:
         first, second, away = cluster.nodes
         away.kill()
         wait_until("n3 is down", lambda: liveness_at(first, "n3") == "down", 20)
@@ -467,7 +465,7 @@ def alone(_options):
 def backup(_options):
     """Each node in turn is stopped, copied and started, under load; the whole cluster is lost and comes back from the
     copies. A file copied from a running node without its log is not taken for a backup."""
-    with Cluster(rf=3, REQUEST_TIMEOUT="5s") as cluster:
+    with Cluster(rf=3) as cluster:
         before = {f"kept-{i}": f"value {i}".encode() for i in range(200)}
         for key, value in before.items():
             if not cluster.nodes[0].put(key, value).ok:

@@ -339,7 +339,7 @@ def test_copy_of_waiting_successor(tmp_path: Path) -> None:
 def test_only_copies_moved_back() -> None:
     """Two of five databases are moved back after their nodes were replaced. The advice keeps the keys that only they hold."""
     keys = [f"key-{number}" for number in range(100)]
-    with Cluster(count=5, REQUEST_TIMEOUT="10s") as cluster:
+    with Cluster(count=5) as cluster:
         victims = cluster.nodes[:2]
         survivor = cluster.nodes[-1]
         assert all(survivor.put(key, key, consistency="all").ok for key in keys)

@@ -17,8 +17,6 @@ import pytest
 from cluster import Cluster, Node, check, note, program, spawn, wait_until
 from faults.network import Network
 
-pytestmark = pytest.mark.default_timeout
-
 PROMPT_SECONDS = 20
 KEYS = [f"k/{n:02}" for n in range(60)]
 # The phrases that `a3 status` uses to report which kinds of requests fail.

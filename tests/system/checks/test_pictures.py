@@ -22,8 +22,6 @@ import pytest
 from cluster import WORK, note, run, wait_until
 from dev_cluster import DevCluster, dev_cluster
 
-pytestmark = pytest.mark.default_timeout
-
 SCREEN_WIDTH = 1366
 POLLS = 1000
 DEADLINE = 120
@@ -31,7 +29,7 @@ DEADLINE = 120
 
 @pytest.fixture
 def dev() -> Iterator[DevCluster]:
-    with dev_cluster("--rf", "3", REQUEST_TIMEOUT="10s") as cluster:
+    with dev_cluster("--rf", "3") as cluster:
         yield cluster
 
 

@@ -17,7 +17,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from cluster import DEFAULT_SETTINGS, SETTINGS, Failed, Skipped, check, debian, note, program, run, spawn, wait_until
+from cluster import SETTINGS, Failed, Skipped, check, debian, note, program, run, spawn, wait_until
 
 NEW_MOUNTS, NEW_NETWORK = 0x20000, 0x40000000
 # A member counts as lost after this many seconds.
@@ -52,7 +52,7 @@ class Pods:
                 self.publish()
             pod_env = {"BIND_ADDR": address, "ADVERTISE_ADDR": address, "DATA_DIR": str(self.folder / f"data-{pod}")}
             pod_env |= {name: value.replace("$POD", f"a3-{pod}") for name, value in self.settings.items()}
-            env = {name: value for name, value in os.environ.items() if name not in SETTINGS} | DEFAULT_SETTINGS | pod_env
+            env = {name: value for name, value in os.environ.items() if name not in SETTINGS} | pod_env
             command = ["unshare", "--uts", "sh", "-c", 'echo "$1" > /proc/sys/kernel/hostname && exec "$0" serve', program(), f"a3-{pod}"]
             self.processes[pod] = spawn(command, self.folder / f"log-{pod}", env)
 

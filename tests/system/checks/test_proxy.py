@@ -20,8 +20,6 @@ from cluster import Answer, Client, Cluster, Failed, Node, aim, check, debian, p
 from faults.network import Network
 from faults.sick import frozen
 
-pytestmark = pytest.mark.default_timeout
-
 # A request that is stuck on the failed node exceeds this timeout.
 SECONDS = 20
 LARGE = bytes(range(256)) * 16_384

@@ -26,7 +26,6 @@ def test_calls(tmp_path: pathlib.Path) -> None:
               "-k", "not new_project and not topology_change")
 
 
-@pytest.mark.default_timeout
 def test_held_writes(tmp_path: pathlib.Path) -> None:
     """Writes issued after a lost response, frozen clocks, slow uploads and distant nodes."""
     run_tests(tmp_path, "test_held_writes.py", "test_busy_key.py", "test_distance.py")
@@ -47,7 +46,6 @@ def test_buffers(tmp_path: pathlib.Path) -> None:
     run_tests(tmp_path, "test_buffers.py", packages=("numpy==2.4.6",))
 
 
-@pytest.mark.default_timeout
 def test_faults(tmp_path: pathlib.Path) -> None:
     """Tests both clients' calls, locks and mirrors under every `a3 dev` fault, and logs in to a new Django project."""
     run_tests(tmp_path, "test_faults.py", "test_django.py", "test_applications.py")

@@ -106,7 +106,7 @@ class Recipe:
 
     def cluster(self) -> Cluster:
         """Returns a cluster that uses the documented addresses and has not been started yet."""
-        cluster = Cluster(rf=3, REQUEST_TIMEOUT="10s", **self.settings)
+        cluster = Cluster(rf=3, **self.settings)
         for node in cluster.nodes:
             node.http = 8000 + node.num
         return cluster
@@ -190,7 +190,6 @@ def test_secured(recipe: Recipe) -> None:
             cluster.close()
 
 
-@pytest.mark.default_timeout
 def test_dead(recipe: Recipe) -> None:
     """The recipes work while one of three nodes is down."""
     with Network(), recipe.cluster() as cluster:

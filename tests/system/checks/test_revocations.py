@@ -22,7 +22,7 @@ REPLACED_SECONDS = 60 + 60
 
 @contextlib.contextmanager
 def secured(count: int) -> Iterator[Cluster]:
-    cluster = Cluster(count, rf=count, REQUEST_TIMEOUT="5s", GOSSIP_INTERVAL="200ms")
+    cluster = Cluster(count, rf=count, GOSSIP_INTERVAL="200ms")
     try:
         cluster.start_for_load(is_secured=True)
         yield cluster

@@ -87,7 +87,6 @@ def restart_leader(workers: list[Worker]) -> tuple[float, float]:
     return shutdown, vacancy
 
 
-@pytest.mark.default_timeout
 def test_chaos(shop: Shop, hosts: str, options: argparse.Namespace) -> None:
     """Three workers take orders under `a3 dev --chaos`, while flags change and leaders get SIGTERM."""
     nodes = [int(host.rpartition(":")[2]) for host in hosts.split(",")]

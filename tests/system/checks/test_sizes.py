@@ -258,7 +258,6 @@ class Tour:
             self.wait_until_freed()
 
 
-@pytest.mark.default_timeout
 @pytest.mark.parametrize("corner", CORNERS)
 def test_tour(corner: Corner, tmp_path: pathlib.Path) -> None:
     """Load, watch, read, export, import, back up, restore, hand off, add a copy, join, leave, delete and expire."""
@@ -276,7 +275,6 @@ def test_tour(corner: Corner, tmp_path: pathlib.Path) -> None:
 
 
 @pytest.mark.gate
-@pytest.mark.default_timeout
 def test_busy_replica() -> None:
     """A quorum write waits for a replica as long as a value of another prefix may occupy it. A linearizable write does not."""
     with Cluster(count=2, rf=2, PREFIX_BYTES_MAX=f"{PREFIX}=64MiB") as cluster:

@@ -12,8 +12,6 @@ import pytest
 from cluster import ROOT, check, program, run, wait_until
 from packages import node_app, python_app
 
-pytestmark = pytest.mark.default_timeout
-
 PAGE = pathlib.Path(ROOT, "docs", "testing.md")
 PYTEST = ("pytest==9.2.0", "pytest-xdist==3.9.0")
 WAITS_IN_PYTHON = """

@@ -17,8 +17,6 @@ import pytest
 from cluster import WORK, note, path_of, program, wait_until
 from dev_cluster import DevCluster, dev_cluster
 
-pytestmark = pytest.mark.default_timeout
-
 
 def shows(cluster: DevCluster, key: str, **fields: object) -> None:
     """Waits for an event, and saves the picture under target/ for inspection."""

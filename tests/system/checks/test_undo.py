@@ -244,7 +244,7 @@ def test_many_keys(options: argparse.Namespace, tmp_path: pathlib.Path) -> None:
     os.chdir(tmp_path)
     debian("time", "/usr/bin/time")
     peaks: dict[str, int] = {}
-    with Cluster(count=1, rf=1, REQUEST_TIMEOUT="10s") as cluster:
+    with Cluster(count=1, rf=1) as cluster:
         for keys in (options.keys // 10, options.keys):
             store_many([use(cluster).http], keys)
             backup = str(back_up())

@@ -17,7 +17,7 @@ LOG_BYTES_MAX = 16 << 20
 
 def test_log() -> None:
     """A large log is rotated, and both `a3 dev logs` and the timeline go on working."""
-    with dev_cluster(REQUEST_TIMEOUT="10s") as cluster:
+    with dev_cluster() as cluster:
         log = cluster.directory / "node1.log"
         with log.open("a") as file:
             file.write(("." * 1023 + "\n") * (LOG_BYTES_MAX // 1024))
@@ -70,7 +70,7 @@ def test_tombstones() -> None:
 
 def test_scrub_during_writes() -> None:
     """A scrub reports no damage although it reads rows whose commit has not updated the hashes yet."""
-    with Cluster(1, rf=1, REQUEST_TIMEOUT="10s") as cluster:
+    with Cluster(1, rf=1) as cluster:
         node = cluster.nodes[0]
         rounds = itertools.count()
 

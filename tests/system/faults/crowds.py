@@ -108,7 +108,7 @@ def peaks_under(cluster: Cluster, name: str, groups: list[Crowd], seconds: float
 
 def check_memory_limit(mib: int) -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
-    with Cluster(rf=3, MEMORY_BYTES_MAX=f"{mib}MiB", REQUEST_TIMEOUT="5s") as cluster:
+    with Cluster(rf=3, MEMORY_BYTES_MAX=f"{mib}MiB") as cluster:
         node, kinds = cluster.nodes[0], crowds()
         stored = [node.put(f"{name}/{n}", value) for name, value in (("large", LARGE), ("small", SMALL)) for n in range(KEYS)]
         stored.append(node.ask("POST", "/tfstate/state", STATE, timeout=60))

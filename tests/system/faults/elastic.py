@@ -163,7 +163,7 @@ def joins(cluster, members, traffic):
           f"of {plan['copies_ideal']} at least")
     http, grpc = free_ports(2)
     seeds = ",".join(f"127.0.0.1:{node.grpc}" for node in members.nodes)
-    fourth = Node(4, http, grpc, cluster.folder, {"SEEDS": seeds, "REQUEST_TIMEOUT": "5s"})
+    fourth = Node(4, http, grpc, cluster.folder, {"SEEDS": seeds})
     change = Change(members, traffic, "n4 joins", plan["copies_ideal"])
     fourth.start().wait_ready(PATIENCE)
     members.nodes.append(fourth)
@@ -289,7 +289,7 @@ def fill(cluster, keys):
 def elastic(options):
     """Under load a node joins, one leaves, a killed one is replaced, RF goes to 2 and back: nothing lost, stale or failed."""
     keys = KEYS_IN_CI if options.ci else KEYS
-    with Cluster(rf=3, REQUEST_TIMEOUT="5s") as cluster:
+    with Cluster(rf=3) as cluster:
         fill(cluster, keys)
         traffic = Traffic(cluster.nodes)
         members = Members(cluster, keys - DELETED + traffic.rows)
@@ -343,7 +343,7 @@ def refused_meanwhile(members, node, victim):
 def survivor(options):
     """RF 2, one of three killed and wiped: the new one is in by itself, and strict operations of its slots go on."""
     keys = KEYS_IN_CI
-    with Cluster(rf=2, REQUEST_TIMEOUT="5s") as cluster:
+    with Cluster(rf=2) as cluster:
         fill(cluster, keys)
         victim, others = cluster.nodes[1], [cluster.nodes[0], cluster.nodes[2]]
         # With two copies, strict operations need both. Only plain operations work during the

@@ -169,7 +169,7 @@ def pressure(options):
     keys, clients_keys, chunks = options.keys, 1000, 16
     # A busy machine's disk may stall for a second. This must appear in the latencies, and not as a
     # timeout.
-    with Cluster(rf=3, REQUEST_TIMEOUT="10s", **NO_HINTS, **NO_ROUNDS) as cluster:
+    with Cluster(rf=3, **NO_HINTS, **NO_ROUNDS) as cluster:
         first, second, last = cluster.nodes
         last.stop()
         store_keys([first.http, second.http], keys)

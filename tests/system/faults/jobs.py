@@ -26,7 +26,7 @@ LARGE = "x" * (8 * 1024 * 1024)
 def on_disks(*sizes_mib: int, rf: int = 3) -> Iterator[Cluster]:
     """Yields a cluster with disks of the given sizes, without starting it."""
     rules = {SETTING: "cache/=70%", "PREFIX_BYTES_MAX": "cache/=64MiB"}
-    cluster = Cluster(rf=rf, **rules, REQUEST_TIMEOUT="10s", ANTI_ENTROPY_INTERVAL="2s")
+    cluster = Cluster(rf=rf, **rules, ANTI_ENTROPY_INTERVAL="2s")
     with contextlib.ExitStack() as stack:
         for node, mib in zip(cluster.nodes, sizes_mib, strict=True):
             node.data = os.path.join(stack.enter_context(small_disk(mib)), "node")

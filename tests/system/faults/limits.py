@@ -57,7 +57,7 @@ def select_readable(sockets):
 
 def memory(options):
     """An idle node needs at most 32 MiB; memory stays flat over many requests with nobody scraping."""
-    with Cluster(rf=2, REQUEST_TIMEOUT="10s") as cluster:
+    with Cluster(rf=2) as cluster:
         time.sleep(3)
         idle = [node.rss_mib() for node in cluster.nodes]
         check(max(idle) <= 32, f"idle nodes hold {', '.join(f'{mib:.1f}' for mib in idle)} MiB, at most 32 allowed")

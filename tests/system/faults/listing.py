@@ -86,7 +86,7 @@ def complete(found, what):
 
 def listing(options):
     """100,000 keys listed in pages of 1,000 while others are written and a node is killed: each once, in order."""
-    with Cluster(rf=2, REQUEST_TIMEOUT="10s") as cluster:
+    with Cluster(rf=2) as cluster:
         nodes = cluster.nodes
         store_keys([node.http for node in nodes], KEYS)
         victim = nodes[2]
@@ -164,7 +164,7 @@ def stream(node, slow=0):
 
 def listing_million(options):
     """In a million keys a page of 100 by prefix takes under 20 ms, and all of them are streamed within 64 MiB of memory."""
-    with Cluster(rf=2, REQUEST_TIMEOUT="10s") as cluster:
+    with Cluster(rf=2) as cluster:
         nodes = cluster.nodes
         begin = time.monotonic()
         store_keys([node.http for node in nodes], options.keys)

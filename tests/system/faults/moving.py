@@ -95,7 +95,7 @@ def long_import(node):
 
 def moving(options):
     """Exported, the cluster wiped, imported at another node: the same, byte for byte; and what is newer or deleted stays."""
-    with Cluster(rf=2, REQUEST_TIMEOUT="10s") as cluster:
+    with Cluster(rf=2) as cluster:
         nodes, folder = cluster.nodes, cluster.folder
         file = lambda name: os.path.join(folder, name)
         keys = fill(nodes, random.Random(options.seed))

@@ -37,9 +37,6 @@ SETTINGS = (
     "HTTP_INSECURE TLS_CERT TLS_KEY A3_TOKEN REJOIN DRAIN_TIME FEATURE_LEVEL_MAX MEMORY_BYTES_MAX"
 ).split()
 
-# What nodes get instead, unless a case chooses otherwise.
-DEFAULT_SETTINGS = {}
-
 
 class Failed(Exception):
     """A check that does not hold; its text says which."""
@@ -436,7 +433,6 @@ class Node:
     def environment(self, **more):
         env = {k: v for k, v in os.environ.items() if k not in SETTINGS}
         env.update(NODE_NUM=str(self.num), HTTP_PORT=str(self.http), GRPC_PORT=str(self.grpc), DATA_DIR=self.data)
-        env.update(DEFAULT_SETTINGS)
         env.update(self.settings)
         env.update(more)
         return env
