@@ -243,11 +243,14 @@ struct ListingPage {
 pub(super) struct Comparison<'a> {
     client: &'a Client,
     host: &'a Host,
+    prefixes: &'a [Vec<u8>],
     /// The prefixes that have not been fully listed yet.
     remaining_prefixes: &'a [Vec<u8>],
     /// The cursor for the next page of keys under `prefixes[0]`.
     cursor: Option<String>,
     buffered_records: VecDeque<ComparedRecord>,
+    /// The last key from the backup that was compared. Listings begin after it.
+    last_key: Option<Vec<u8>>,
     differences: Differences,
 }
 
@@ -255,14 +258,16 @@ impl<'a> Comparison<'a> {
     pub(super) fn new(
         client: &'a Client,
         host: &'a Host,
-        Prefixes(remaining_prefixes): &'a Prefixes,
+        Prefixes(prefixes): &'a Prefixes,
     ) -> Self {
         Self {
             client,
             host,
-            remaining_prefixes,
+            prefixes,
+            remaining_prefixes: prefixes,
             cursor: None,
             buffered_records: VecDeque::new(),
+            last_key: None,
             differences: Differences::default(),
         }
     }
@@ -278,6 +283,8 @@ impl<'a> Comparison<'a> {
         }
 
         let current = self.take_if(|key| *key == record.key).await?;
+        self.last_key = Some(record.key.clone());
+
         let difference = record.difference(current.as_ref(), now_ms);
         match difference {
             Difference::Missing => self.differences.missing.push(&record.key),
@@ -286,6 +293,13 @@ impl<'a> Comparison<'a> {
             Difference::Expired => self.differences.expired += 1,
         }
         Ok(difference)
+    }
+
+    /// Discards the pages that were listed ahead, because their keys may have been written since.
+    pub(super) fn list_again(&mut self) {
+        self.remaining_prefixes = self.prefixes;
+        self.cursor = None;
+        self.buffered_records.clear();
     }
 
     /// Forgets the matches beyond the first `same_before`, and returns their number.
@@ -332,11 +346,13 @@ impl<'a> Comparison<'a> {
 
     async fn fetch_page(&self, prefix: &[u8]) -> Result<ListingPage, CliError> {
         let prefix = percent_encode(prefix, NON_ALPHANUMERIC);
-        let cursor =
-            self.cursor.as_ref().map(|cursor| format!("&cursor={cursor}")).unwrap_or_default();
-        let path = format!(
-            "/kv?values=true&timeout=10s&limit={LISTING_ITEMS_MAX}&prefix={prefix}{cursor}"
-        );
+        let start = match (&self.cursor, &self.last_key) {
+            (Some(cursor), _) => format!("&cursor={cursor}"),
+            (None, Some(key)) => format!("&after={}", percent_encode(key, NON_ALPHANUMERIC)),
+            (None, None) => String::new(),
+        };
+        let path =
+            format!("/kv?values=true&timeout=10s&limit={LISTING_ITEMS_MAX}&prefix={prefix}{start}");
         let page: ListingPage = fetch(self.client, self.host, &path).await?;
 
         // If too few replicas contributed to the page, it may list values that have been deleted.

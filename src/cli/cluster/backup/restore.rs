@@ -345,6 +345,9 @@ impl Restore<'_> {
         let mut first_match_count = None;
         let attempt = async || {
             let mut advanced = comparison.clone();
+            if first_match_count.is_some() {
+                advanced.list_again();
+            }
             let lines = self.lines_to_import(part, &mut advanced).await?;
             let same_before = *first_match_count.get_or_insert(advanced.match_count());
             let stored_earlier = advanced.take_matches_beyond(same_before);
