@@ -96,7 +96,7 @@ impl Default for Options {
             tokens: None,
             allows_plain: false,
             farewell: Duration::from_millis(500),
-            grace: Duration::from_secs(6),
+            grace: Duration::from_millis(5_500),
             dev: None,
         }
     }

@@ -179,10 +179,6 @@ impl Peers for MeshPeers {
         to == self.context.me || self.peer(to).is_some_and(|peer| peer.is_connected())
     }
 
-    fn large_reply_progress_at(&self, from: NodeNum) -> Option<Instant> {
-        self.peer(from)?.large_reply_progress_at()
-    }
-
     fn addresses_of(&self, seed: &str) -> Vec<String> {
         Resolver::shared().addresses_of(seed)
     }

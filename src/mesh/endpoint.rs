@@ -8,7 +8,6 @@ use std::time::Duration;
 use a3_ports::{PeerError, Spawn};
 use a3_types::InstanceId;
 use a3_types::limits::{MESH_MESSAGE_BYTES_MAX, VALUE_BYTES_CEILING};
-use http_body_util::BodyExt;
 use hyper::Uri;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioIo;
@@ -17,11 +16,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_util::either::Either;
 use tokio_util::sync::CancellationToken;
-use tonic::body::Body;
-use tonic::codegen::http::{Request, Response};
 use tonic::transport::{Channel, Endpoint};
-use tower::ServiceExt;
-use tower::util::BoxService;
 use tower::{BoxError, Service, service_fn};
 
 use super::Options;
@@ -141,24 +136,6 @@ pub(super) fn set_low_latency(stream: &TcpStream) {
 
 pub(super) fn client(channel: Channel) -> MeshClient<Channel> {
     MeshClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_CEILING)
-}
-
-type ObservedChannel = BoxService<Request<Body>, Response<Body>, tonic::transport::Error>;
-
-/// Like [`client`], but calls `on_bytes` whenever part of a response arrives. gRPC itself reports
-/// only complete messages.
-pub(super) fn observed_client(
-    channel: Channel,
-    on_bytes: impl Fn() + Clone + Send + 'static,
-) -> MeshClient<ObservedChannel> {
-    let observe_frame = move |frame| {
-        on_bytes();
-        frame
-    };
-    let observe_body = |body: Body| Body::new(body.map_frame(observe_frame));
-    let channel = channel.map_response(|response: Response<Body>| response.map(observe_body));
-
-    MeshClient::new(channel.boxed()).max_decoding_message_size(MESSAGE_BYTES_CEILING)
 }
 
 #[cfg(test)]

@@ -105,8 +105,8 @@ pub trait Peers: Send + Sync {
     /// attempted yet.
     fn is_connected(&self, to: NodeNum) -> bool;
 
-    /// Returns when the most recent bytes of a large reply arrived from the peer. This tells a peer
-    /// that is still sending a value from one that is silent.
+    // No longer called. It is kept for the programs that implement it.
+    #[doc(hidden)]
     fn large_reply_progress_at(&self, _from: NodeNum) -> Option<Instant> {
         None
     }

@@ -228,10 +228,6 @@ impl Peers for FaultyPeers {
         self.inner.is_connected(to) && !self.faults.is_disconnected(to)
     }
 
-    fn large_reply_progress_at(&self, from: NodeNum) -> Option<Instant> {
-        self.inner.large_reply_progress_at(from)
-    }
-
     fn addresses_of(&self, seed: &str) -> Vec<String> {
         self.inner.addresses_of(seed)
     }

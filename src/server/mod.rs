@@ -13,7 +13,7 @@
 //! Shutdown:
 //! 1. The node stops reporting itself as ready. After `DRAIN_TIME`, it tells its peers that it is
 //!    stopping (up to 1 s).
-//! 2. The REST API finishes its requests and closes its connections (up to 5.6 s). Then the mesh
+//! 2. The REST API finishes its requests and closes its connections (up to 6.1 s). Then the mesh
 //!    does the same (up to 2 s).
 //! 3. Background tasks are canceled. The store finishes its writes, saves its Merkle tree and
 //!    closes.

@@ -178,16 +178,9 @@ async fn open_stream(
         request.metadata_mut().insert(PROPOSALS_HEADER, MetadataValue::from_static("1"));
     }
 
-    let sender = Arc::clone(peer);
-    let mut client = endpoint::observed_client(channel, move || {
-        if lane == Lane::Large {
-            sender.on_large_reply_progress();
-        }
-    });
-
     let sent_at = Instant::now();
     let to_error = |status| setup_error(status::to_peer_error(&status));
-    let response = client.exchange(request).await.map_err(to_error)?;
+    let response = endpoint::client(channel).exchange(request).await.map_err(to_error)?;
     reads_pieces.store(response.metadata().contains_key(PIECES_HEADER), Ordering::Relaxed);
     if offers_proposals && response.metadata().contains_key(PROPOSALS_HEADER) {
         peer.allow_proposals(attempt);

@@ -112,7 +112,6 @@ pub(in crate::mesh) struct Peer {
     state: Mutex<PeerState>,
     /// Notified when the peer gets a new address or instance.
     target_changed: Notify,
-    large_reply_progress_at: Mutex<Option<Instant>>,
     connected_gauge: Gauge,
 }
 
@@ -139,7 +138,6 @@ impl Peer {
             node,
             state: Mutex::new(state),
             target_changed: Notify::new(),
-            large_reply_progress_at: Mutex::default(),
             connected_gauge: connected,
         }
     }
@@ -168,15 +166,6 @@ impl Peer {
 
     pub(in crate::mesh) fn is_connected(&self) -> bool {
         !matches!(self.state.lock().connection, ConnectionState::Down(_))
-    }
-
-    /// Returns when bytes last arrived on the stream for large replies.
-    pub(in crate::mesh) fn large_reply_progress_at(&self) -> Option<Instant> {
-        *self.large_reply_progress_at.lock()
-    }
-
-    pub(super) fn on_large_reply_progress(&self) {
-        *self.large_reply_progress_at.lock() = Some(Instant::now());
     }
 
     pub(in crate::mesh) fn target(&self) -> PeerAddress {

@@ -357,25 +357,6 @@ async fn large_values_do_not_delay_small_requests() {
 }
 
 #[tokio::test]
-async fn only_large_replies_count_as_progress() {
-    let (one, two) = pair();
-    let server = TestServer::start(&two, None);
-    let peers = peers(&one, Options::default());
-    let replies = CollectedReplies::new();
-    peers.set_peer(TWO, two.header.instance, &server.address_string());
-    peers.send(TWO, write("large", vec![1; SMALL_VALUE_BYTES_MAX + 1]), replies.reply_to(0));
-    assert!(replies.wait_for(0).await.is_ok());
-
-    for (tag, key, is_progress) in [(1, "none", false), (2, "large", true)] {
-        let sent_at = Instant::now();
-        peers.send(TWO, read(key), replies.reply_to(tag));
-        assert!(replies.wait_for(tag).await.is_ok());
-
-        assert_eq!(peers.large_reply_progress_at(TWO) > Some(sent_at), is_progress, "{key}");
-    }
-}
-
-#[tokio::test]
 async fn stopped_server_completes_pending_requests() {
     let (one, two) = pair();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -244,6 +244,9 @@ impl Lister {
                     machine.on_reply(scan_number, reply, &reachability)
                 }
                 ScanEvent::ScanTimedOut(scan_number) => {
+                    if let Some(source) = in_flight.sources.get(&scan_number) {
+                        self.parts.health.request_probes(*source);
+                    }
                     machine.on_source_timeout(scan_number, &reachability)
                 }
                 ScanEvent::DeadlinePassed => return partial_page_on_timeout(machine),

@@ -173,6 +173,11 @@ impl PeerHealthTable {
         use_it(&mut self.entries.lock().entry(node).or_default().silence)
     }
 
+    /// Has the node probed often for a while, to learn quickly whether it is silent.
+    pub(crate) fn request_probes(&self, node: NodeNum) {
+        self.entries.lock().entry(node).or_default().health.request_probes();
+    }
+
     pub(crate) fn on_probe_sent(&self, node: NodeNum) {
         self.with_silence(node, |silence| silence.on_probe_sent(self.started_at.elapsed()));
     }

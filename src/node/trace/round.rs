@@ -134,6 +134,9 @@ impl RoundRecorder {
 fn describe_request(request: &ReplicaRequest, is_follow_up: bool) -> (String, String) {
     let (label, detail) = match request {
         ReplicaRequest::Read { hints: true, .. } => ("get hints", "it is a fallback"),
+        ReplicaRequest::Read { part: ReadPart::Version, .. } if is_follow_up => {
+            ("get version", "again, because a hint may have moved there")
+        }
         ReplicaRequest::Read { part: ReadPart::Version | ReadPart::Confirmation(_), .. } => {
             ("get version", "")
         }

@@ -49,8 +49,8 @@ const WAITS_PER_REQUEST: u32 = 3;
 /// The most time that a request keeps back for the next node. With more, equally slow replicas
 /// would get fallbacks, whose hints add to the load that made them slow.
 const NEXT_NODE_TIME_MAX: Duration = Duration::from_millis(667);
-/// How many probes follow a hang in quick succession. They last as long as a request's patience.
-const PROBES_AFTER_HANG: u32 = 20;
+/// How many probes follow a late reply in quick succession. They last as long as a request's patience.
+const QUICK_PROBE_COUNT: u32 = 20;
 /// A peer is considered unreachable after this many consecutive hangs.
 const CONSECUTIVE_STALLS_MAX: u32 = 3;
 /// How many consecutive probes a peer must answer to overrule gossip that says it is down.
@@ -68,7 +68,7 @@ pub struct PeerHealth {
     /// Requests that time out before this time are part of the same stall, and do not increase
     /// `consecutive_stalls`.
     stall_window_end_us: u64,
-    /// How many probes are still due because of the last hang.
+    /// How many quick probes are still due.
     probes_due: u32,
     /// The estimated p99 latency, clamped so that the resulting timeout stays within its limits.
     p99_us: u64,
@@ -118,6 +118,11 @@ impl PeerHealth {
             || self.probes_due > 0
             || self.is_down()
             || self.round_trip.needs_more_probes()
+    }
+
+    /// Asks for probes in quick succession, because a request may have to give up on the peer.
+    pub fn request_probes(&mut self) {
+        self.probes_due = QUICK_PROBE_COUNT;
     }
 
     /// Records a probe's round-trip time, or `None` if it went unanswered. Returns true if the peer
@@ -179,25 +184,21 @@ impl PeerHealth {
             return false;
         }
         self.consecutive_stalls += 1;
-        self.probes_due = PROBES_AFTER_HANG;
+        self.request_probes();
         self.stall_window_end_us = now_us + self.timeout_us();
         self.consecutive_stalls == CONSECUTIVE_STALLS_MAX
     }
 
-    /// Records whether gossip reports the peer as down. If the peer has just come back, this resets
-    /// its hang count and returns true.
+    /// Records whether gossip reports the peer as down. Returns true if that made it reachable
+    /// again. Only a reply clears its hangs, because gossip uses another connection, which may
+    /// recover from a partition seconds earlier.
     pub fn set_down(&mut self, down: bool) -> bool {
-        let has_recovered = self.is_down() && !down;
+        let was_reachable = self.is_reachable();
         if down != self.is_down {
             self.is_down = down;
             self.replies_while_down = 0;
         }
-
-        if has_recovered {
-            self.consecutive_stalls = 0;
-            self.stall_window_end_us = 0;
-        }
-        has_recovered
+        !was_reachable && self.is_reachable()
     }
 
     /// Returns how long to wait for the peer before a fallback gets the request, too.
@@ -274,7 +275,7 @@ mod tests {
         peer.on_timeout(0);
         peer.on_reply(MS);
 
-        for _ in 0..PROBES_AFTER_HANG {
+        for _ in 0..QUICK_PROBE_COUNT {
             assert!(peer.needs_more_probes());
             peer.on_probe(Some(1));
         }
@@ -298,6 +299,21 @@ mod tests {
         assert!(!peer.on_reply(MS), "a reply does not overrule gossip");
         assert!(peer.set_down(false));
         assert_eq!(peer.reachability(), Reachability::Reachable);
+    }
+
+    #[test]
+    fn peer_that_hung_stays_unreachable_until_it_replies_whatever_gossip_says() {
+        let mut peer = PeerHealth::default();
+        for now in [0, 60 * MS, 120 * MS] {
+            peer.on_timeout(now);
+        }
+        peer.set_down(true);
+
+        assert!(!peer.set_down(false));
+        assert!(!peer.is_reachable());
+
+        assert!(peer.on_reply(MS));
+        assert!(peer.is_reachable());
     }
 
     #[test]

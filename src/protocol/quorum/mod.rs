@@ -12,6 +12,8 @@
 
 mod hints;
 mod import;
+#[cfg(test)]
+mod overlap_tests;
 mod read;
 mod replies;
 mod write;

@@ -76,10 +76,6 @@ impl Peers for RecordingPeers {
         self.inner.is_connected(to)
     }
 
-    fn large_reply_progress_at(&self, from: NodeNum) -> Option<Instant> {
-        self.inner.large_reply_progress_at(from)
-    }
-
     fn addresses_of(&self, seed: &str) -> Vec<String> {
         self.inner.addresses_of(seed)
     }

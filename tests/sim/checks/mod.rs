@@ -46,7 +46,8 @@ pub(crate) fn visible_to_clients(world: &World, history: &[Operation]) -> Verdic
     let events = events::of(history);
     order::responses_are_ordered(history, &events)?;
     expiry::expired_values_are_not_updated(&events)?;
-    linear::all(world, &events)
+    linear::all(world, &events)?;
+    order::sloppy_quorums_overlap(world, &events)
 }
 
 /// Runs the checks that look inside the nodes, and that hold even before the cluster has recovered.

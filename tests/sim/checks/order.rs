@@ -3,16 +3,19 @@
 //!
 //! A strict request must see or supersede every version that was observed before it began. The
 //! strict requests are linearizable and conditional ones, reads that relied only on home replicas,
-//! and writes that a majority of the home replicas acknowledged.
+//! and writes that a majority of the home replicas acknowledged. On three nodes, even a sloppy read
+//! must see every acknowledged write.
 
 use std::collections::BTreeMap;
 
-use a3_types::{Key, Version};
+use a3_types::{Key, Level, Version};
 
 use super::Verdict;
 use super::events::Event;
 use crate::history::{Operation, Precondition, Response};
+use crate::rollback;
 use crate::violation::Violation;
+use crate::world::World;
 
 pub(super) fn all(history: &[Operation], events: &[Event<'_>]) -> Verdict {
     responses_are_ordered(history, events)?;
@@ -88,8 +91,37 @@ fn sessions_are_monotonic(history: &[Operation]) -> Verdict {
 }
 
 fn versions_follow_real_time(events: &[Event<'_>]) -> Verdict {
-    match find_missed_version(events, observed_version) {
+    match find_missed_version(events, observed_version, may_follow) {
         Some((_, earlier, later)) => Err(missed_version(earlier, later)),
+        None => Ok(()),
+    }
+}
+
+/// Checks that three nodes never read below an acknowledged version, unless the read or the write
+/// used `one`. This assumes that no disk loses data and that the topology does not change.
+pub(super) fn sloppy_quorums_overlap(world: &World, events: &[Event<'_>]) -> Verdict {
+    let has_three_fixed_members = world.machines.len() == 3 && !world.changes_topology();
+    let has_lost_data = world.lost_at.lock().is_some() || rollback::is_enabled(world);
+    if !has_three_fixed_members || world.rf < 2 || has_lost_data {
+        return Ok(());
+    }
+    world.history.count("three nodes: sloppy reads were checked");
+
+    let acknowledged = |op: &Operation| {
+        op.receipt().filter(|_| op.request.level != Level::One).map(|receipt| receipt.version)
+    };
+    let reflects = |op: &Operation, version| match op.response {
+        Response::Found { version: found, .. } if op.request.level != Level::One => {
+            found.or(op.purged_tombstone) >= Some(version)
+        }
+        _ => true,
+    };
+    match find_missed_version(events, acknowledged, reflects) {
+        Some((_, write, read)) => {
+            let explanation =
+                "a read missed an acknowledged write, although there are only three nodes";
+            Err(Violation::new("quorum overlap", explanation).shown_by([write, read]))
+        }
         None => Ok(()),
     }
 }
@@ -121,7 +153,7 @@ pub(crate) fn missed_version(earlier: &Operation, later: &Operation) -> Violatio
 /// Checks that a strict request sees or supersedes what a majority of the home replicas had on disk
 /// before it began.
 pub(super) fn majority_writes_are_visible(events: &[Event<'_>]) -> Verdict {
-    match find_missed_version(events, |op| op.majority_version) {
+    match find_missed_version(events, |op| op.majority_version, may_follow) {
         Some((majority_version, earlier, later)) => Err(Violation::new(
             "quorum overlap",
             "a request missed a version that a majority had stored",
@@ -137,6 +169,7 @@ pub(super) fn majority_writes_are_visible(events: &[Event<'_>]) -> Verdict {
 fn find_missed_version<'a>(
     events: &[Event<'a>],
     known: impl Fn(&Operation) -> Option<Version>,
+    may_follow: impl Fn(&Operation, Version) -> bool,
 ) -> Option<(Version, &'a Operation, &'a Operation)> {
     let mut by_end: Vec<_> = events.iter().map(|e| (e.finished_at, e.operation)).collect();
     by_end.sort_by_key(|(finished_at, _)| *finished_at);

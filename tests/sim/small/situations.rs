@@ -27,7 +27,7 @@ const PURGE_MS: u64 = 20_000;
 /// Long enough for a node to drop its old hints, which it does once a minute.
 const HINT_EXPIRY_MS: u64 = 65_000;
 
-pub(super) const SITUATIONS: [fn() -> Plan; 13] = [
+pub(super) const SITUATIONS: [fn() -> Plan; 14] = [
     // The lower-numbered node starts a comparison, so n3 is sent the record and n1 fetches it.
     || replica_misses_overwrite(N3, Put),
     || replica_misses_overwrite(N1, Put),
@@ -42,6 +42,7 @@ pub(super) const SITUATIONS: [fn() -> Plan; 13] = [
     write_arrives_after_purge,
     replica_is_away_past_grace_period,
     key_is_recreated_after_purge,
+    hint_moves_during_reads,
 ];
 
 // ------------------------------------------------------------------------------------ anti-entropy
@@ -99,6 +100,25 @@ fn hint_outlasts_hint_window() -> Plan {
 
 fn delete_exists_only_as_hint() -> Plan {
     two_replicas_and_fallback([request(Put, Quorum, N1), hinted_write(Delete), late_read(N1)])
+}
+
+/// A write is on n2 and in a hint. n2 is then silent, and the hint may move to n1 between n1's reply
+/// and n3's. The reads overlap, so that one of them is running at that moment.
+fn hint_moves_during_reads() -> Plan {
+    let reads = (0..10).map(|number| PlannedRequest {
+        node: N1,
+        delay_ms: 100 * number,
+        verb: Get,
+        level: Quorum,
+    });
+    let faults = vec![
+        Fault::Message(message(N1, N2, Topic::Read), Lost),
+        Fault::Message(message(N1, N3, Topic::Read), Late(Duration::from_millis(200))),
+    ];
+    two_replicas_and_fallback([
+        request(Put, Quorum, N2).during([lost_writes(N2, N1)]),
+        Round { requests: reads.collect(), faults },
+    ])
 }
 
 /// The write reaches no home replica, so anti-entropy cannot spread it.

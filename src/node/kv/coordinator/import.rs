@@ -7,6 +7,8 @@
 //!   version or a newer record. The record is rejected if the key has different content under the
 //!   same version. A value that was written later counts as newer regardless of its version (see
 //!   [`ActiveImport::written_at`]).
+//! - A record counts as unchanged only if a quorum of disks has it. A sloppy read may find the one
+//!   copy that a failed import has left, so a fallback then gets a hint, as in read repair.
 //! - A tombstone that is new to the key is stored as if it had been written just now, so that it
 //!   lives for a full grace period.
 //! - If the key has no record, the imported version must be above the greatest version that its
@@ -248,7 +250,7 @@ impl Coordinator {
         // Skip the write if an earlier attempt has already decided that the record must be
         // overwritten with a tombstone.
         if import.pending_tombstone.is_none() {
-            let outcome = match self.check_existing(import, deadline).await? {
+            let outcome = match self.check_existing(import, &ring, deadline).await? {
                 Some(outcome) => outcome,
                 None => self.import_once(import, Arc::clone(&ring), deadline).await?,
             };
@@ -268,7 +270,7 @@ impl Coordinator {
                 ImportOutcome::Done(ImportVerdict::Older { .. }) if import.was_sent => {
                     // The key was written or purged since the first read, so read it again to
                     // update `skip_reason`.
-                    self.check_existing(import, deadline).await?;
+                    self.check_existing(import, &ring, deadline).await?;
                     return Ok(outcome);
                 }
                 outcome => return Ok(outcome),
@@ -276,20 +278,24 @@ impl Coordinator {
         }
 
         if let Some(replacement) = import.pending_tombstone.clone() {
-            let placement = ring.placement(ring.token(&import.key).slot());
-            let machine =
-                WriteMachine::write_back(Arc::clone(placement), Level::Quorum, &replacement, &[]);
-            self.write_back(
-                machine,
-                import.key.clone(),
-                replacement,
-                CallKind::ReadRepair,
-                ring.epoch(),
-                deadline,
-            )
-            .await?;
+            self.store_on_quorum(&import.key, replacement, &ring, deadline).await?;
         }
         Ok(ImportOutcome::Done(ImportVerdict::Older { take_back: true }))
+    }
+
+    async fn store_on_quorum(
+        &self,
+        key: &Key,
+        record: Record,
+        ring: &Ring,
+        deadline: Deadline,
+    ) -> Result<(), Failure> {
+        let placement = Arc::clone(ring.placement(ring.token(key).slot()));
+        let machine = WriteMachine::write_back(placement, Level::Quorum, &record, &[]);
+
+        let kind = CallKind::ReadRepair;
+        self.write_back(machine, key.clone(), record, kind, ring.epoch(), deadline).await?;
+        Ok(())
     }
 
     /// Returns a current timestamp that is above every purge floor. Purge floors are derived from
@@ -304,6 +310,7 @@ impl Coordinator {
     async fn check_existing(
         &self,
         import: &mut ActiveImport,
+        ring: &Ring,
         deadline: Deadline,
     ) -> Result<Option<ImportOutcome>, Failure> {
         let get = Get {
@@ -312,13 +319,16 @@ impl Coordinator {
             deadline: deadline.at,
             purpose: ReadPurpose::Value,
         };
-        let ReadResult { record: existing, purged_up_to, .. } =
+        let ReadResult { record: existing, purged_up_to, strict, .. } =
             self.read(get, deadline.patience).await?;
         import.update_skip_reason(existing.as_ref(), purged_up_to);
 
         if let Some(existing) = &existing
             && let Some(outcome) = import.outcome_against(existing)
         {
+            if !strict && outcome == ImportOutcome::Done(ImportVerdict::Unchanged) {
+                self.store_on_quorum(&import.key, existing.clone(), ring, deadline).await?;
+            }
             return Ok(Some(outcome));
         }
         if import.was_sent {

@@ -96,7 +96,6 @@ pub(crate) enum RequestEvent {
 struct PendingRequest {
     node: NodeNum,
     sent_at: Instant,
-    timeout: Duration,
     /// `None` once the timeout has been reported.
     times_out_at: Option<Instant>,
 }
@@ -110,7 +109,7 @@ pub(super) struct RequestsInFlight {
 impl RequestsInFlight {
     pub(super) fn on_sent(&mut self, node: NodeNum, now: Instant, timeout: Duration) {
         let times_out_at = Some(now + timeout);
-        self.pending.push(PendingRequest { node, sent_at: now, timeout, times_out_at });
+        self.pending.push(PendingRequest { node, sent_at: now, times_out_at });
     }
 
     /// Waits until a reply arrives, a request times out or the deadline passes. Replies and
@@ -121,18 +120,6 @@ impl RequestsInFlight {
         inbox: &ReplyInbox,
         deadline: Deadline,
         health: &PeerHealthTable,
-    ) -> RequestEvent {
-        self.next_event_with_progress(inbox, deadline, health, |_| None).await
-    }
-
-    /// Like [`Self::next_event`], but a request's timeout starts over whenever its node makes
-    /// progress.
-    pub(super) async fn next_event_with_progress(
-        &mut self,
-        inbox: &ReplyInbox,
-        deadline: Deadline,
-        health: &PeerHealthTable,
-        progress_at: impl Fn(NodeNum) -> Option<Instant>,
     ) -> RequestEvent {
         let tagged_reply = match inbox.try_next() {
             Some(tagged_reply) => Some(tagged_reply),
@@ -160,7 +147,6 @@ impl RequestsInFlight {
 
         // Before patience ends, report the remaining timeouts, because another node may be left to
         // ask.
-        self.postpone_timeouts(deadline.at, progress_at);
         let has_passed = deadline.has_passed(now, || self.awaits_only_silent_nodes(health));
         let timed_out = self.take_timeouts(|at| has_passed || at <= now);
         if has_ended || (has_passed && timed_out.is_empty()) {
@@ -194,24 +180,6 @@ impl RequestsInFlight {
 
     fn next_timeout(&self) -> Option<Instant> {
         self.pending.iter().filter_map(|request| request.times_out_at).min()
-    }
-
-    /// Restarts each timeout from its node's latest progress. That progress may belong to another
-    /// request, so the last third of the time is kept for asking a different node.
-    fn postpone_timeouts(
-        &mut self,
-        deadline: Instant,
-        progress_at: impl Fn(NodeNum) -> Option<Instant>,
-    ) {
-        for request in &mut self.pending {
-            let Some(times_out_at) = &mut request.times_out_at else { continue };
-            let Some(progress_at) = progress_at(request.node) else { continue };
-
-            let time_available = deadline.saturating_duration_since(request.sent_at);
-            let latest = deadline - time_available / 3;
-            let postponed = (progress_at + request.timeout).min(latest);
-            *times_out_at = postponed.max(*times_out_at);
-        }
     }
 
     /// Returns the nodes whose timeouts are due, and have not been returned before.
@@ -260,25 +228,5 @@ mod tests {
 
         assert_eq!(in_flight.on_reply(NodeNum(1), at), Some(Duration::from_millis(60)));
         assert_eq!(in_flight.on_reply(NodeNum(1), at), None);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn progress_postpones_a_timeout_but_leaves_time_for_another_node() {
-        let start = Instant::now();
-        let at = |ms| start + Duration::from_millis(ms);
-
-        for (progress_at, times_out_at) in [
-            (None, at(100)),
-            (Some(at(0)), at(100)),
-            (Some(at(90)), at(190)),
-            (Some(at(590)), at(600)),
-        ] {
-            let mut in_flight = RequestsInFlight::default();
-            in_flight.on_sent(NodeNum(1), start, Duration::from_millis(100));
-
-            in_flight.postpone_timeouts(at(900), |_| progress_at);
-
-            assert_eq!(in_flight.next_timeout(), Some(times_out_at));
-        }
     }
 }

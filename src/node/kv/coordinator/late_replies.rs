@@ -138,8 +138,7 @@ impl LateReplyTracker {
         let mut unfinished = VecDeque::new();
         for mut write in writes {
             self.drain(&mut write);
-            let is_hopeless =
-                || write.machine.awaited_nodes().all(|node| self.parts.health.is_silent(node));
+            let is_hopeless = || self.awaits_only_silent_nodes(&write);
             if write.machine.has_pending_replies() && !write.deadline.has_passed(now, is_hopeless) {
                 unfinished.push_back(write);
             } else {
@@ -152,6 +151,14 @@ impl LateReplyTracker {
         // Writes that were queued in the meantime are newer, so they go to the back.
         unfinished.append(&mut queue.writes);
         queue.writes = unfinished;
+    }
+
+    fn awaits_only_silent_nodes(&self, write: &ActiveWrite) -> bool {
+        // No driver times these requests, so their nodes may not be probed often yet.
+        for node in write.machine.awaited_nodes() {
+            self.parts.health.request_probes(node);
+        }
+        write.machine.awaited_nodes().all(|node| self.parts.health.is_silent(node))
     }
 
     /// Passes all replies that have arrived to the state machine. No further requests are sent,

@@ -163,20 +163,7 @@ impl Coordinator {
                 state => return ReadOutcome::Finished(state),
             }
 
-            // A replica that is still sending a large value is not silent. Asking another home
-            // replica does no harm, but a fallback in its place could make the read stale.
-            let has_spare_replica = read.machine.has_spare_replica();
-            let progress_at = |node| {
-                if has_spare_replica {
-                    None
-                } else {
-                    self.parts.peers.large_reply_progress_at(node)
-                }
-            };
-            let event =
-                in_flight.next_event_with_progress(&read.inbox, read.deadline, health, progress_at);
-
-            let requests = match event.await {
+            let requests = match in_flight.next_event(&read.inbox, read.deadline, health).await {
                 RequestEvent::Reply(_, Ok(ReplicaReply::WrongEpoch { topology })) => {
                     return ReadOutcome::NewerTopology(topology);
                 }

@@ -30,11 +30,17 @@ impl Coordinator {
         requests: &[ReadToSend],
     ) {
         let Some(round) = inbox.round_recorder() else { return };
-        let to: Vec<NodeNum> = requests.iter().map(|outgoing| outgoing.to).collect();
-        round
-            .recorder()
-            .record_note("read", &describe_quorum(machine.placement(), machine.level()));
-        self.trace_skipped(round.recorder(), machine.placement(), &to, &[]);
+        let recorder = round.recorder();
+        recorder.record_note("read", &describe_quorum(machine.placement(), machine.level()));
+
+        let mut to = machine.placement().home_replicas().to_vec();
+        to.retain(|node| machine.is_postponed(*node));
+        if !to.is_empty() {
+            recorder.record_note("order", "the fallback is asked first, because its hint may move");
+        }
+
+        to.extend(requests.iter().map(|outgoing| outgoing.to));
+        self.trace_skipped(recorder, machine.placement(), &to, &[]);
     }
 
     pub(super) fn trace_write(

@@ -14,12 +14,13 @@
 //! Invariants:
 //! - At quorum and above, a majority of every write set replies. At `quorum`, fallbacks may replace
 //!   unreachable home replicas. They reply with all their hints for the key, and the read is not
-//!   strict.
+//!   strict. Fallbacks are asked before home replicas, because hints move that way (see `order`).
 //! - A fallback has nothing but hints, so it cannot prove that a key is absent. Without a record, a
 //!   home replica of every write set must have replied.
 //! - At `one`, a fallback is asked only if no home replica is reachable.
 //! - A damaged row does not count as a reply, but as a difference, so that read repair replaces it.
 
+mod order;
 #[cfg(test)]
 mod tests;
 
@@ -37,7 +38,7 @@ use crate::quorum::{Reachability, ReachabilityFn};
 use crate::topology::ring::{Placement, WriteSet};
 
 /// A read request that the driver must send.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct ReadToSend {
     pub to: NodeNum,
     pub part: ReadPart,
@@ -68,6 +69,10 @@ pub struct ReadMachine {
     wants_all_copies: bool,
     /// The highest purged version that any home replica has reported for the key's slot.
     purged_up_to: Version,
+    /// Home replicas that were last asked before a fallback replied.
+    asked_too_early: Vec<NodeNum>,
+    /// Requests to home replicas that count as pending, but wait for a fallback's reply.
+    postponed_requests: Vec<ReadToSend>,
 }
 
 impl ReadMachine {
@@ -83,6 +88,8 @@ impl ReadMachine {
             fetching_from: None,
             wants_all_copies,
             purged_up_to: Version::default(),
+            asked_too_early: Vec::new(),
+            postponed_requests: Vec::new(),
         }
     }
 
@@ -123,7 +130,7 @@ impl ReadMachine {
             self.replies.cancel_pending();
             return SmallVec::new();
         }
-        requests
+        self.fallbacks_first(requests)
     }
 
     /// Handles a reply, and returns any further requests that it makes necessary.
@@ -163,11 +170,14 @@ impl ReadMachine {
             other => Reply::from_failure(&other),
         };
 
+        let is_fallback = !self.placement().is_home(from);
+        if is_fallback && matches!(seen, Reply::Given(_)) {
+            self.on_fallback_reply();
+        }
+
         // A fallback without a hint knows nothing about the key, so its reply cannot satisfy a read
         // at level `one`.
-        let no_hint = self.level == Level::One
-            && seen == Reply::Given(None)
-            && !self.placement().is_home(from);
+        let no_hint = is_fallback && self.level == Level::One && seen == Reply::Given(None);
         self.replies.set(from, if no_hint { Reply::Failed(ReplyError::NoHint) } else { seen });
         self.follow_up_requests(reachability)
     }
@@ -214,6 +224,9 @@ impl ReadMachine {
             self.replies
                 .iter()
                 .any(|(n, reply)| reply.may_still_arrive() && self.placement().is_home(n))
+        } else if self.early_replies().next().is_some() {
+            // That node is still sending its record, and will be asked again afterward.
+            true
         } else if !self.has_newest_record() {
             // The newest version is known, but its record has yet to arrive.
             self.fetching_from.is_some()
@@ -350,8 +363,8 @@ impl ReadMachine {
             return Some((home, true));
         }
 
-        let fallbacks =
-            if self.level.counts_fallbacks() { &self.placement().fallbacks[..] } else { &[] };
+        let may_use_fallback = self.level.counts_fallbacks() && !self.expects_enough_replies();
+        let fallbacks = if may_use_fallback { &self.placement().fallbacks[..] } else { &[] };
         let is_reachable = |node: &NodeNum| reachability(*node) == Reachability::Reachable;
         if let Some(fallback) = self.uncontacted_nodes(fallbacks).find(is_reachable) {
             return Some((fallback, false));
@@ -373,7 +386,10 @@ impl ReadMachine {
         &mut self,
         reachability: ReachabilityFn<'_>,
     ) -> SmallVec<[ReadToSend; 4]> {
-        let mut requests = self.query_more_replicas(reachability);
+        let mut requests = self.ask_again();
+        requests.extend(self.query_more_replicas(reachability));
+        let mut requests = self.fallbacks_first(requests);
+
         if self.fetching_from.is_none() && !self.has_newest_record() {
             self.fetching_from =
                 self.newest_copy_order().and_then(|newest| self.holders_of(newest).next());
@@ -393,7 +409,7 @@ impl ReadMachine {
         let mut requests = SmallVec::new();
         while self.needs_more_replies() {
             let Some((to, is_home)) = self.next_node(reachability) else { break };
-            let is_first = self.replies.iter().next().is_none();
+            let is_first = !self.replies.iter().any(|(node, _)| self.placement().is_home(node));
             // One full record is usually enough, so the other home replicas send only versions.
             let part = match &self.cached_record {
                 Some(known) if is_home => ReadPart::Confirmation(known.checksum),
@@ -408,8 +424,17 @@ impl ReadMachine {
 
     /// Whether the read needs replies beyond those that have arrived or are expected soon.
     fn needs_more_replies(&self) -> bool {
-        !self.has_enough_replies(|reply| matches!(reply, Reply::Given(_) | Reply::Pending), 0)
+        // If the fallbacks have no hint, only a home replica can tell whether the key exists.
+        let lacks_result =
+            !self.replies.any(|reply| *reply == Reply::Pending) && !self.has_result();
+
+        !self.expects_enough_replies()
+            || lacks_result
             || (self.wants_all_copies && self.has_spare_replica())
+    }
+
+    fn expects_enough_replies(&self) -> bool {
+        self.has_enough_replies(|reply| matches!(reply, Reply::Given(_) | Reply::Pending), 0)
     }
 
     /// Returns the sort key of the newest copy that any node has reported.

@@ -98,11 +98,11 @@ fn read_with_a_fallback_succeeds_but_is_not_strict() {
     let mut machine = machine(&[1, 2], &[3], Level::Quorum);
     assert_eq!(
         machine.start(&ClusterHealthView::new(n(1)), &down(&[2])).as_slice(),
-        [record_request(1), from_fallback(3)]
+        [from_fallback(3)]
     );
 
+    assert_eq!(machine.on_reply(n(3), record_reply(None), &all_up).as_slice(), [record_request(1)]);
     machine.on_reply(n(1), record_reply(Some(version(5, 1))), &all_up);
-    machine.on_reply(n(3), record_reply(None), &all_up);
     assert_eq!(machine.state(), QuorumState::Met);
     assert!(!machine.is_strict());
     assert!(!machine.needs_repair(), "a fallback without a hint does not differ");
@@ -113,8 +113,8 @@ fn record_found_only_in_a_hint_is_written_back() {
     let mut machine = machine(&[1, 2], &[3], Level::Quorum);
     machine.start(&ClusterHealthView::new(n(1)), &down(&[2]));
 
-    machine.on_reply(n(1), record_reply(None), &all_up);
     machine.on_reply(n(3), record_reply(Some(version(5, 1))), &all_up);
+    machine.on_reply(n(1), record_reply(None), &all_up);
     assert_eq!(machine.state(), QuorumState::Met);
     assert!(machine.needs_repair());
     assert!(machine.up_to_date_nodes().is_empty());
@@ -238,7 +238,7 @@ fn fallbacks_alone_return_records_but_cannot_prove_absence() {
     assert_eq!(hinted.state(), QuorumState::Met, "a hint is a record");
     assert_eq!(hinted.copies().len(), 2);
 
-    let one_home = read_with(&[1, 2], &[(3, None), (4, None)]);
+    let one_home = read_with(&[1, 2], &[(4, None), (3, None)]);
     assert_eq!(
         (one_home.state(), one_home.is_strict()),
         (QuorumState::Met, false),
@@ -247,16 +247,16 @@ fn fallbacks_alone_return_records_but_cannot_prove_absence() {
 
     let mut damaged = machine(&[1, 2], &[3, 4], Level::Quorum);
     damaged.start(&ClusterHealthView::new(n(3)), &down(&[1]));
-    damaged.on_reply(n(2), Ok(ReplicaReply::Refused(Refusal::Damaged)), &down(&[1]));
     damaged.on_reply(n(3), record_reply(None), &down(&[1]));
+    damaged.on_reply(n(2), Ok(ReplicaReply::Refused(Refusal::Damaged)), &down(&[1]));
     damaged.on_reply(n(4), record_reply(None), &down(&[1]));
     assert_eq!(damaged.state(), QuorumState::Failed, "a damaged row does not prove absence");
 
     // The state machine waits for a home replica that timed out, and its late reply counts.
     let mut late = machine(&[1, 2], &[3, 4], Level::Quorum);
     late.start(&ClusterHealthView::new(n(3)), &down(&[1]));
-    assert_eq!(late.on_replica_timeout(&nodes(&[2]), &down(&[1])).as_slice(), [from_fallback(4)]);
     late.on_reply(n(3), record_reply(None), &down(&[1]));
+    assert_eq!(late.on_replica_timeout(&nodes(&[2]), &down(&[1])).as_slice(), [from_fallback(4)]);
     late.on_reply(n(4), record_reply(None), &down(&[1]));
     assert_eq!(late.state(), QuorumState::Waiting);
     assert_eq!(
@@ -264,7 +264,11 @@ fn fallbacks_alone_return_records_but_cannot_prove_absence() {
         QuorumState::Waiting,
         "the deadline passes before the result is known"
     );
-    late.on_reply(n(2), record_reply(None), &down(&[1]));
+    assert_eq!(
+        late.on_reply(n(2), record_reply(None), &down(&[1])).as_slice(),
+        [version_request(2)]
+    );
+    late.on_reply(n(2), version_reply(None), &down(&[1]));
     assert_eq!(late.state(), QuorumState::Met);
 }
 
@@ -357,7 +361,7 @@ fn recently_silent_node_is_asked_as_a_last_resort() {
         machine(&[1, 2], &[3], Level::Quorum)
             .start(&ClusterHealthView::new(n(1)), &n2_timed_out)
             .as_slice(),
-        [record_request(1), from_fallback(3)]
+        [from_fallback(3)]
     );
     assert_eq!(
         machine(&[1, 2], &[], Level::Quorum)
@@ -387,7 +391,7 @@ fn recently_silent_node_is_asked_as_a_last_resort() {
         machine(&[1, 2], &[3], Level::Quorum)
             .start(&ClusterHealthView::new(n(1)), &only_fallback)
             .as_slice(),
-        [record_request(1), from_fallback(3)]
+        [from_fallback(3)]
     );
 }
 
@@ -456,4 +460,41 @@ fn confirmed_record_gives_way_to_a_newer_one() {
     );
     machine.on_reply(n(2), record_reply(newer), &all_up);
     assert_eq!(machine.into_record().map(|r| r.version), newer);
+}
+
+#[test]
+fn slow_replicas_are_asked_if_no_fallback_has_a_hint() {
+    let homes_are_slow = |node: NodeNum| {
+        if node <= n(2) { Reachability::Slow } else { Reachability::Reachable }
+    };
+    let mut machine = machine(&[1, 2], &[3, 4, 5], Level::Quorum);
+    machine.start(&ClusterHealthView::new(n(3)), &homes_are_slow);
+
+    machine.on_reply(n(3), record_reply(None), &homes_are_slow);
+    let requests = machine.on_reply(n(4), record_reply(None), &homes_are_slow);
+    assert_eq!(requests.as_slice(), [record_request(1)]);
+
+    machine.on_reply(n(1), record_reply(Some(version(5, 1))), &homes_are_slow);
+    assert_eq!(machine.state(), QuorumState::Met);
+}
+
+#[test]
+fn home_replica_is_asked_again_after_a_fallback() {
+    let stored = Some(version(5, 1));
+    let mut machine = machine(&[1, 2], &[3], Level::Quorum);
+    machine.start(&ClusterHealthView::new(n(1)), &all_up);
+    machine.on_reply(n(1), record_reply(None), &all_up);
+    machine.on_replica_timeout(&nodes(&[2]), &all_up);
+
+    // Meanwhile, n3 has handed its hint to n1.
+    assert_eq!(
+        machine.on_reply(n(3), record_reply(None), &all_up).as_slice(),
+        [version_request(1)]
+    );
+    assert_eq!(machine.state(), QuorumState::Waiting);
+
+    machine.on_reply(n(1), version_reply(stored), &all_up);
+    machine.on_reply(n(1), record_reply(stored), &all_up);
+    assert_eq!(machine.state(), QuorumState::Met);
+    assert_eq!(machine.record().map(|record| record.version), stored);
 }

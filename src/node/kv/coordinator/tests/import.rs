@@ -438,3 +438,19 @@ async fn all_attempts_of_a_new_write_have_one_version() {
     );
     assert_eq!(world.get(&key, Level::Quorum).await.unwrap(), Some("newer".into()));
 }
+
+#[tokio::test(start_paused = true)]
+async fn second_import_is_unchanged_only_once_two_disks_have_the_record() {
+    let world = world(3, 2);
+    let key = world.key(1);
+    let placement = world.net.ring.placement(world.net.ring.token(&key).slot());
+    let fallback = placement.fallbacks[0];
+    let record = value(&key, at(5));
+    world.net.set(placement.home_replicas()[1].0, Mode::Down);
+
+    assert!(world.import(&key, record.clone()).await.is_err());
+    assert_eq!(world.record_on(1, &key), Some(record.clone()));
+
+    assert_eq!(world.import(&key, record).await.unwrap(), UNCHANGED);
+    assert_eq!(world.net.disks[&fallback].hint_count(), 1);
+}

@@ -84,6 +84,24 @@ async fn counted_hint_and_refused_write_are_explained() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn sloppy_read_explains_its_order() {
+    let asked_first = ["the fallback is asked first", "get hints", "send n1 get value"];
+    let asked_again = ["send n1 get value", "get hints", "send n1 get version: again"];
+
+    for (mode, steps) in [(Mode::Down, asked_first), (Mode::Silent, asked_again)] {
+        let w = world(3, 2);
+        let key = w.key(1);
+        let other = w.net.ring.placement(w.net.ring.token(&key).slot()).home_replicas()[1];
+        w.net.set(other.0, mode);
+
+        let (_, recording) = recorded(w.get(&key, Level::Quorum)).await;
+
+        assert_in_order(&recording, &steps);
+        assert!(!lines(&recording).iter().any(|line| line.contains("n1 not asked")));
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn read_repair_names_the_newest_and_the_older_copy() {
     let w = world(3, 3);
     let key = w.key(1);

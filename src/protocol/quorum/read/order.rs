@@ -1,0 +1,75 @@
+//! The order in which a sloppy read asks its nodes: first the fallbacks, then the home replicas.
+//!
+//! A hint moves from a fallback to a home replica. Suppose that n1 replies that it has no copy, n3
+//! then hands its hint to n1 and deletes it, and only then n3 is asked. The read has missed the
+//! record, although one of the two had it all the time. In the opposite order, that cannot happen.
+//!
+//! Invariants:
+//! - In a quorum that counts a fallback, a home replica's reply counts only if it was requested
+//!   after that fallback's reply. A reply with a hint is no exception, as a newer one may have left.
+//! - A node has at most one open request, so its reply needs no tag.
+
+use a3_types::{Level, NodeNum, ReadPart};
+use smallvec::SmallVec;
+
+use super::{ReadMachine, ReadToSend};
+use crate::quorum::Reply;
+
+impl ReadMachine {
+    /// Whether this home replica will be asked once the fallbacks have replied or timed out.
+    pub fn is_postponed(&self, node: NodeNum) -> bool {
+        self.postponed_requests.iter().any(|request| request.to == node)
+    }
+
+    /// Notes which home replicas were asked before a fallback's reply.
+    pub(super) fn on_fallback_reply(&mut self) {
+        if self.level != Level::Quorum {
+            return;
+        }
+
+        let contacted = self.replies.iter().map(|(node, _)| node);
+        self.asked_too_early = contacted
+            .filter(|node| self.placement().is_home(*node) && !self.is_postponed(*node))
+            .collect();
+    }
+
+    /// Returns the home replicas whose replies are too early to count. A strict quorum needs no
+    /// fallback, so it has none.
+    pub(super) fn early_replies(&self) -> impl Iterator<Item = NodeNum> {
+        self.asked_too_early.iter().copied().filter(|node| {
+            matches!(self.replies.get(*node), Some(Reply::Given(_))) && !self.is_strict()
+        })
+    }
+
+    /// Discards the early replies, and asks their nodes again. A node that is still sending its
+    /// record has to finish first.
+    pub(super) fn ask_again(&mut self) -> SmallVec<[ReadToSend; 4]> {
+        let idle_nodes = self.early_replies().filter(|node| self.fetching_from != Some(*node));
+        let requests: SmallVec<[ReadToSend; 4]> =
+            idle_nodes.map(|to| ReadToSend { to, part: ReadPart::Version, hints: false }).collect();
+
+        for request in &requests {
+            self.replies.set(request.to, Reply::Pending);
+            self.asked_too_early.retain(|node| *node != request.to);
+        }
+        requests
+    }
+
+    /// Holds back the requests to home replicas while a fallback's reply is expected, because they
+    /// would only have to be repeated. Returns the requests to send now.
+    pub(super) fn fallbacks_first(
+        &mut self,
+        mut requests: SmallVec<[ReadToSend; 4]>,
+    ) -> SmallVec<[ReadToSend; 4]> {
+        let is_expected_fallback =
+            |(node, reply): (_, &_)| *reply == Reply::Pending && !self.placement().is_home(node);
+
+        if self.level == Level::Quorum && self.replies.iter().any(is_expected_fallback) {
+            self.postponed_requests.extend(requests.iter().filter(|request| !request.hints));
+            requests.retain(|request| request.hints);
+        } else {
+            requests.extend(self.postponed_requests.drain(..));
+        }
+        requests
+    }
+}
