@@ -38,13 +38,11 @@ mod tests;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
 use a3_ports::metrics::Metric;
 use a3_ports::{
     Deliveries, Header, NodeState, PeerError, PeerHandler, PeerReply, PeerRequest, StoreError,
 };
-use a3_protocol::peers::patience::Timeout;
 use a3_protocol::topology::bootstrap::JoinMode;
 use a3_types::{ClusterId, Hlc, Identity, InstanceId, Level, NodeNum, ProposalTimeout, Topology};
 use futures_util::future::{BoxFuture, join};
@@ -412,12 +410,7 @@ impl PeerHandler for Node {
 
                     let span = trace::span(trace.as_deref());
                     let trace = trace::child_of(&span, trace);
-                    let ProposalTimeout { timeout_ms, patience_ms } =
-                        ProposalTimeout::unpack(timeout_ms);
-                    let timeout = Timeout {
-                        duration: Duration::from_millis(timeout_ms.into()),
-                        patience: Duration::from_millis(patience_ms.into()),
-                    };
+                    let timeout = ProposalTimeout::unpack(timeout_ms);
                     let reply = self.conditional.serve_proposal(*proposal, followers, timeout);
                     let recorder = wants_steps.then(|| trace::Recorder::new(self.parts.me));
                     trace::with_recorder(trace, recorder, reply).instrument(span).await

@@ -1,5 +1,7 @@
 //! Tests a whole node with fake ports.
 
+use std::time::Duration;
+
 use a3_ports::{
     CallKind, Delivery, ReadPart, Refusal, ReplicaCall, ReplicaReply, ReplicaRequest, Spawn,
 };

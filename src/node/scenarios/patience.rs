@@ -92,7 +92,8 @@ async fn patience_ends_although_the_nodes_are_alive() {
 /// The released client packages abandon an attempt after 1.6 s, or after 3 s with one address.
 #[tokio::test(start_paused = true)]
 async fn increments_give_up_on_a_silent_replica_before_their_clients_do() {
-    let faults: [(fn(&Cluster, NodeNum), _); 3] = [
+    type Fault = fn(&Cluster, NodeNum);
+    let faults: [(Fault, _); 3] = [
         (Cluster::silence, ms(1_300)),
         (Cluster::freeze, ms(1_300)),
         (Cluster::freeze_disk, ms(3_000)),

@@ -10,6 +10,8 @@
 use std::ops::{Add, Sub};
 use std::time::Duration;
 
+use a3_types::ProposalTimeout;
+
 /// How much longer than its default timeout a request waits for nodes that are not silent.
 pub const PATIENCE: Duration = Duration::from_secs(4);
 /// A shorter timeout asks for quick failures, so it gets no patience.
@@ -32,6 +34,15 @@ pub struct Timeout {
 impl From<Duration> for Timeout {
     fn from(duration: Duration) -> Self {
         Self { duration, patience: Duration::ZERO }
+    }
+}
+
+impl From<ProposalTimeout> for Timeout {
+    fn from(ProposalTimeout { timeout_ms, patience_ms }: ProposalTimeout) -> Self {
+        Self {
+            duration: Duration::from_millis(timeout_ms.into()),
+            patience: Duration::from_millis(patience_ms.into()),
+        }
     }
 }
 

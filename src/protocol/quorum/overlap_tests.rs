@@ -9,7 +9,7 @@
 //! so the read prefers n1. A write is executed and answered in one step, because one whose reply is
 //! lost can land afterward instead. And writes suspect no node, as that acts like a timeout or error.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::BTreeSet;
 use std::hash::BuildHasher;
 use std::sync::Arc;
 
@@ -410,7 +410,7 @@ struct Search {
 impl Search {
     /// Visits every world, and returns the number of finished reads.
     fn run(&self, writes: [Entry; 2]) -> usize {
-        let mut visited = HashSet::new();
+        let mut visited = BTreeSet::new();
         let mut unexplored = vec![World::new(writes)];
         let mut finished_reads = 0;
 
