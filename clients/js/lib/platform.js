@@ -5,6 +5,7 @@ const { randomUUID } = require("node:crypto");
 const { readFileSync } = require("node:fs");
 const { performance } = require("node:perf_hooks");
 const { clearTimeout, setTimeout } = require("node:timers");
+const { runInThisContext } = require("node:vm");
 const { FetchConnections } = require("./fetch.js");
 const { UndiciConnections } = require("./undici.js");
 
@@ -63,10 +64,40 @@ const randomId = () => randomUUID();
 /** @param {string} name */
 const getEnv = (name) => process.env[name] || undefined;
 
+/**
+ * Sets variables for this process and its children. Returns the function that restores them.
+ * @param {Record<string, string>} variables
+ */
+function overrideEnv(variables) {
+  // Jest gives each test file a copy of `process.env`, but child processes inherit the real one.
+  const realProcess = runInThisContext("globalThis.process") ?? process;
+  const restorers = [realProcess.env, process.env].map((env) => overrideIn(env, variables));
+
+  // The two are usually the same object, so the order matters.
+  return () => [...restorers].reverse().forEach((restore) => restore());
+}
+
+/**
+ * @param {NodeJS.ProcessEnv} env
+ * @param {Record<string, string>} variables
+ */
+function overrideIn(env, variables) {
+  const original = new Map(Object.keys(variables).map((name) => [name, env[name]]));
+  Object.assign(env, variables);
+
+  return () => {
+    for (const [name, value] of original) {
+      if (value === undefined) delete env[name];
+      else env[name] = value;
+    }
+  };
+}
+
 module.exports = {
   TIMED_OUT,
   connectionsTo,
   fromBase64,
+  overrideEnv,
   randomId,
   timers,
   toBase64,

@@ -5,7 +5,7 @@
 "use strict";
 
 const { StoreError } = require("./errors.js");
-const { getEnv } = require("./platform.js");
+const { getEnv, overrideEnv } = require("./platform.js");
 
 /** @typedef {{variables: Record<string, string>}} Redirect */
 /**
@@ -13,6 +13,7 @@ const { getEnv } = require("./platform.js");
  * @property {Redirect[]} active One for each running test cluster.
  * @property {Set<() => void>} listeners They are called when a redirect begins or ends.
  * @property {Record<string, string | undefined>} original The values that redirects have replaced.
+ * @property {() => void} [restoreEnv] Puts those values back.
  */
 
 // Another process cannot choose among several clusters either, so it gets an invalid name.
@@ -29,7 +30,10 @@ const state = (Object(globalThis)[Symbol.for("a3-store.redirects")] ??= {
 });
 const { listeners } = state;
 
-/** A3_TOKEN and A3_CA_FILE stay unchanged, because clients of other clusters need them. */
+/**
+ * A3_TOKEN and A3_CA_FILE stay unchanged, because clients of other clusters need them.
+ * @returns {Record<string, string>}
+ */
 function exportedVariables() {
   if (state.active.length === 0) return {};
   if (state.active.length > 1) return { A3_HOST: AMBIGUOUS_HOST };
@@ -51,17 +55,13 @@ function testVariables() {
   return variables;
 }
 
+/** It never runs in a browser, which cannot start a test cluster. */
 function updateEnvironment() {
-  for (const [name, value] of Object.entries(state.original)) {
-    if (value === undefined) delete process.env[name];
-    else process.env[name] = value;
-  }
+  state.restoreEnv?.();
 
-  state.original = {};
-  for (const [name, value] of Object.entries(exportedVariables())) {
-    state.original[name] = getEnv(name);
-    process.env[name] = value;
-  }
+  const variables = exportedVariables();
+  state.original = Object.fromEntries(Object.keys(variables).map((name) => [name, getEnv(name)]));
+  state.restoreEnv = overrideEnv(variables);
 }
 
 /** Whether a test has set the variables itself. Restoring the original A3_HOST does not count. */

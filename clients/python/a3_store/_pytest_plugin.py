@@ -7,7 +7,8 @@ from typing import Any
 import pytest
 
 from ._program import find_binary
-from .testing import VARIABLES, Cluster
+from ._redirects import VARIABLES
+from .testing import Cluster
 
 # pytest loads this module in every project that uses the client, so it must also work with old
 # versions of pytest.

@@ -5,6 +5,8 @@ from collections.abc import Mapping
 
 from ._io import Signal
 
+VARIABLES = ("A3_HOST", "A3_DEV_DIR", "A3_TOKEN", "A3_CA_FILE")
+
 active: tuple["Redirect", ...] = ()
 """One for each running test cluster. The newest one applies."""
 _change = Signal()
@@ -14,10 +16,10 @@ class Redirect:
     def __init__(self, variables: Mapping[str, str]) -> None:
         self.variables = variables
         self.replaced_host = os.environ.get("A3_HOST")
-        _publish((*active, self))
+        publish((*active, self))
 
     def end(self) -> None:
-        _publish(tuple(other for other in active if other is not self))
+        publish(tuple(other for other in active if other is not self))
 
 
 def environment() -> Mapping[str, str]:
@@ -34,7 +36,7 @@ def next_change() -> Signal:
     return _change
 
 
-def _publish(redirects: tuple[Redirect, ...]) -> None:
+def publish(redirects: tuple[Redirect, ...]) -> None:
     global active
     active = redirects
     _change.set()

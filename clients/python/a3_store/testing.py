@@ -17,12 +17,12 @@ from typing import Any
 
 import a3_store
 from a3_store._program import find_binary
-from a3_store._redirects import Redirect
+from a3_store._redirects import VARIABLES, Redirect
 from a3_store._requests import text_of
+from a3_store._workers import redirect_new_workers
 
 __all__ = ["Cluster", "ClusterError", "Fault", "Timeline"]
 
-VARIABLES = ("A3_HOST", "A3_DEV_DIR", "A3_TOKEN", "A3_CA_FILE")
 # The cluster runs until this script exits. Its stdin closes if the tests are killed, so no node
 # outlives them.
 _KEEPALIVE_SCRIPT = (
@@ -142,6 +142,7 @@ class Cluster:
         self._commands: list[str] = []
         self._stores: list[a3_store.Store] = []
         self._redirect = Redirect(self.env)
+        redirect_new_workers()
 
     def __repr__(self) -> str:
         state = "running" if self._process.poll() is None else "closed"

@@ -1,0 +1,38 @@
+"""Passes the redirects of a test on to its `multiprocessing` workers.
+
+A forked worker inherits them. Other workers start with an empty memory, and those of a fork server
+get the environment that the server started with, perhaps during an earlier test.
+"""
+
+import multiprocessing
+import os
+from collections.abc import Callable, Mapping
+
+from . import _redirects
+from ._redirects import VARIABLES, Redirect
+
+
+def redirect_new_workers() -> None:
+    """From now on, each new worker uses the cluster that its parent uses at that time."""
+    # multiprocessing has no public hook that runs in every worker. It copies this dictionary into
+    # each new Process, which it pickles when the process starts.
+    config = vars(multiprocessing.current_process())["_config"]
+    config["a3_store"] = _Inheritance()
+
+
+class _Inheritance:
+    """Pickling takes a snapshot in the parent, and unpickling applies it in the worker."""
+
+    def __reduce__(self) -> tuple[Callable[..., object], tuple[object, ...]]:
+        variables = {name: os.environ[name] for name in VARIABLES if name in os.environ}
+        return _inherit, (_redirects.active, variables)
+
+
+def _inherit(redirects: tuple[Redirect, ...], variables: Mapping[str, str]) -> _Inheritance:
+    for name in VARIABLES:
+        os.environ.pop(name, None)
+    os.environ.update(variables)
+    _redirects.publish(redirects)
+
+    # The result stays in the worker's Process, and so reaches the worker's own workers.
+    return _Inheritance()

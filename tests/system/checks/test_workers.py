@@ -1,0 +1,142 @@
+"""The workers and child processes of a test use the test's cluster, and leave the developer's cluster untouched."""
+
+import os
+import pathlib
+
+import pytest
+from cluster import Cluster, check, program, run
+from packages import node_app, python_app
+
+PYTHON_APP = """
+import multiprocessing, os
+from concurrent.futures import ProcessPoolExecutor
+import a3_store
+
+store = a3_store.connect(timeout=30)
+
+def clear():
+    return store.delete_prefix("shop/")
+
+def name_of_cluster():
+    return a3_store.connect(timeout=30).get("name").value.decode()
+
+def in_worker(function, *arguments):
+    with ProcessPoolExecutor(1, multiprocessing.get_context(os.environ["START_METHOD"])) as pool:
+        return pool.submit(function, *arguments).result()
+"""
+PYTHON_TESTS = """
+import os, pytest
+from a3_store.testing import Cluster
+from app import clear, in_worker, name_of_cluster
+
+@pytest.fixture
+def cluster(request):
+    if os.environ["CLUSTER_FROM"] == "fixture":
+        yield request.getfixturevalue("a3_cluster")
+    else:
+        with Cluster(nodes=1, secure=True) as started:
+            yield started
+
+def test_earlier():
+    assert in_worker(name_of_cluster) == "regular"
+
+@pytest.mark.a3_cluster(nodes=1, secure=True)
+@pytest.mark.parametrize("name", ["first", "second"])
+def test_redirected(cluster, name):
+    cluster.connect(timeout=30).put_many({"name": name, "shop/a": "", "shop/b": ""})
+    assert in_worker(clear) == 2
+    assert in_worker(name_of_cluster) == name
+    assert in_worker(in_worker, name_of_cluster) == name
+
+@pytest.mark.a3_cluster(nodes=1)
+def test_own_address(cluster, monkeypatch):
+    monkeypatch.setenv("A3_HOST", os.environ["OTHER_HOST"])
+    assert in_worker(name_of_cluster) == "other"
+
+def test_later():
+    assert in_worker(name_of_cluster) == "regular"
+"""
+JAVASCRIPT_CHILD = """
+const store = require("a3-store").connect({ timeout: 30 });
+const tasks = { clear: () => store.deletePrefix("shop/"), name: async () => (await store.get("name")).text() };
+tasks[process.argv[2]]().then((result) => process.stdout.write(String(result)));
+"""
+JAVASCRIPT_TESTS = """
+const assert = require("node:assert/strict");
+const { execFileSync } = require("node:child_process");
+const { Cluster } = require("a3-store/testing");
+
+const inChild = (task, options) => execFileSync(process.execPath, ["child.cjs", task], { encoding: "utf8", ...options });
+
+module.exports = async () => {
+  for (const name of ["first", "second"]) {
+    const cluster = await Cluster.start({ nodes: 1, secure: name === "second" });
+    try {
+      await cluster.connect({ timeout: 30 }).putMany({ name, "shop/a": "", "shop/b": "" });
+      assert.equal(inChild("clear"), "2");
+      assert.equal(inChild("name"), name);
+
+      process.env.A3_HOST = process.env.OTHER_HOST;
+      assert.equal(inChild("name", { env: process.env }), "other");
+    } finally {
+      await cluster.close();
+    }
+  }
+  assert.equal(inChild("name"), "regular");
+};
+"""
+JAVASCRIPT_RUNNERS = {
+    "node": ((), 'require("node:test")("children", require("./children.cjs"));', ["node", "--test", "app.test.js"]),
+    "jest": (("jest@29.7.0",), 'test("children", require("./children.cjs"), 200_000);', ["node_modules/.bin/jest"]),
+    "vitest": (
+        ("vitest@3.2.4",),
+        'import children from "./children.cjs"; test("children", children, 200_000);',
+        ["node_modules/.bin/vitest", "run", "--globals"],
+    ),
+}
+PYTHON_RUNNERS = [f"{method}:{source}" for method in ("fork", "forkserver", "spawn") for source in ("fixture", "with")]
+GATE_RUNNERS = ("forkserver:fixture", "jest")
+
+
+def python_commands(folder: pathlib.Path, runner: str) -> list[list[str]]:
+    os.environ["START_METHOD"], os.environ["CLUSTER_FROM"] = runner.split(":")
+    (folder / "app.py").write_text(PYTHON_APP)
+    (folder / "test_app.py").write_text(PYTHON_TESTS)
+    command = [python_app(folder, "pytest==9.2.0"), "-m", "pytest", "test_app.py"]
+
+    # A fork server starts with the first worker: before any cluster, or during one that then stops.
+    return [command, [*command, "-k", "not earlier"]]
+
+
+def javascript_commands(folder: pathlib.Path, runner: str) -> list[list[str]]:
+    packages, test, command = JAVASCRIPT_RUNNERS[runner]
+    node_app(folder, *packages)
+    (folder / "child.cjs").write_text(JAVASCRIPT_CHILD)
+    (folder / "children.cjs").write_text(JAVASCRIPT_TESTS)
+    (folder / "app.test.js").write_text(test)
+
+    if runner == "vitest":
+        return [[*command, "--pool", pool] for pool in ("forks", "threads")]
+    return [command]
+
+
+@pytest.mark.parametrize(
+    "runner",
+    [pytest.param(name, marks=[pytest.mark.gate] if name in GATE_RUNNERS else []) for name in (*PYTHON_RUNNERS, *JAVASCRIPT_RUNNERS)],
+)
+def test_workers(tmp_path: pathlib.Path, runner: str) -> None:
+    """Each test's workers use its own cluster, unless the test sets A3_HOST."""
+    commands = python_commands(tmp_path, runner) if runner in PYTHON_RUNNERS else javascript_commands(tmp_path, runner)
+
+    with Cluster(1, rf=1) as regular_cluster, Cluster(1, rf=1) as other_cluster:
+        regular = regular_cluster.nodes[0]
+        other = other_cluster.nodes[0]
+        assert regular.put("name", b"regular").ok and other.put("name", b"other").ok
+        assert regular.put("shop/mine", b"precious").ok
+        environment = {**os.environ, "A3_BINARY": os.path.abspath(program()), "A3_HOST": regular.url, "OTHER_HOST": other.url}
+
+        try:
+            for command in commands:
+                run(*command, cwd=tmp_path, env=environment, timeout=300)
+        finally:
+            check(regular.ask("GET", "/kv/shop/mine").ok, "the developer's key is untouched")
