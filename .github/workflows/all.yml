@@ -14,7 +14,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        step: [clippy-default, new-inputs, long-tests, seeds, plants, experiments, under-load]
+        step: [clippy-default, new-inputs, newest-runtimes, long-tests, seeds, plants, experiments, under-load]
     uses: ./.github/workflows/gate.yml
     with:
       step: ${{ matrix.step }}

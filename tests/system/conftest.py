@@ -15,7 +15,7 @@ import pytest
 from cluster import die_with_parent, program
 from isolation import isolate_case, temporary_directory
 from journal import Entry, Journal
-from packages import use_oldest_runtimes
+from packages import use_newest_runtimes, use_oldest_runtimes
 from release import COMMITS, Release
 
 SLOWEST_CASES_SHOWN = 10
@@ -28,6 +28,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     add("--count", action="store_true", help=argparse.SUPPRESS)
     add("--resume", action="store_true", help="leave out the cases that have passed since this selection was last run from its start")
     add("--oldest", action="store_true", help="run the clients on the oldest Node.js and Python that they support")
+    add("--newest", action="store_true", help="run the clients on the newest Node.js and Python that conda-forge has")
     add("--small", action="store_true", dest="ci", help="use fewer keys and rounds")
     add("--seed", type=int, default=1, help="random seed for fault targets, fault timing and generated requests (1)")
     add("--keys", type=int, help="store this many keys in the large cases of `faults` (1,000,000; with --small 100,000)")
@@ -53,6 +54,8 @@ def surroundings(request: pytest.FixtureRequest) -> Iterator[None]:
         fcntl.flock(machine, fcntl.LOCK_EX if is_alone(request.node) else fcntl.LOCK_SH)
         if request.config.option.oldest:
             use_oldest_runtimes()
+        if request.config.option.newest:
+            use_newest_runtimes()
         yield
 
 
@@ -88,7 +91,7 @@ def is_alone(item: pytest.Item) -> bool:
 
 def input_options(option: argparse.Namespace) -> list[str]:
     """Returns the options that change what a case does."""
-    flags = [flag for flag, is_set in (("--small", option.ci), ("--oldest", option.oldest)) if is_set]
+    flags = [flag for flag, is_set in (("--small", option.ci), ("--oldest", option.oldest), ("--newest", option.newest)) if is_set]
     return [f"--seed={option.seed}", *flags]
 
 

@@ -219,7 +219,7 @@ def npm_with(name, *packages):
 
 def conda(package: str, *more: str) -> str:
     """The folder with the programs of a package of conda-forge, under target/. Skips the script if micromamba is missing."""
-    home = os.path.join(WORK, "conda-" + package.partition("=")[0])
+    home = os.path.join(WORK, "conda-" + package.replace("=", "-"))
     with locked(os.path.basename(home)):
         if not os.path.exists(os.path.join(home, "installed")):
             if not shutil.which("micromamba"):

@@ -1,5 +1,6 @@
 """Installs the packages of clients/ into a project outside the checkout, as their users do."""
 
+import json
 import os
 import pathlib
 import shutil
@@ -7,7 +8,7 @@ import subprocess
 import sys
 import tempfile
 
-from cluster import ROOT, conda, debian, download, locked, python_with, run
+from cluster import ROOT, Skipped, conda, debian, download, locked, python_with, run
 
 CLIENTS = pathlib.Path(ROOT, "clients")
 OLDEST_PYTHON = "3.10"
@@ -24,10 +25,29 @@ def build(folder: pathlib.Path, *arguments: str, binary: str | None = None) -> l
         return [pathlib.Path(shutil.copy(line, folder)) for line in printed.splitlines()]
 
 
+def use_runtimes(python: str, node: str) -> None:
+    """Makes `python_app` and `node` use these versions, for the rest of this case."""
+    os.environ["A3_CLIENT_PYTHON"] = os.path.join(conda(f"python={python}"), "python")
+    os.environ["PATH"] = conda(f"nodejs={node}") + os.pathsep + os.environ["PATH"]
+
+
 def use_oldest_runtimes() -> None:
-    """Makes `python_app` and `node` use the oldest versions that the clients support, for the rest of this case."""
-    os.environ["A3_CLIENT_PYTHON"] = os.path.join(conda(f"python={OLDEST_PYTHON}"), "python")
-    os.environ["PATH"] = conda(f"nodejs={OLDEST_NODE}") + os.pathsep + os.environ["PATH"]
+    use_runtimes(OLDEST_PYTHON, OLDEST_NODE)
+
+
+def use_newest_runtimes() -> None:
+    use_runtimes(newest_version("python"), newest_version("nodejs"))
+
+
+def newest_version(package: str) -> str:
+    """Asks conda-forge each time, so that an installation under target/ does not hide a new release."""
+    if not shutil.which("micromamba"):
+        raise Skipped(f"micromamba is missing, which installs {package} from conda-forge")
+
+    with locked("conda-newest"):
+        command = ["micromamba", "create", "--dry-run", "--json", "--name", "newest", "--channel", "conda-forge", package]
+        plan = json.loads(subprocess.check_output(command))
+    return next(str(link["version"]) for link in plan["actions"]["LINK"] if link["name"] == package)
 
 
 def uv() -> str:
