@@ -10,6 +10,10 @@ const ROUTES_MAX = 20_000;
 const ROUTE_COOLDOWN = 300;
 // How long an unresponsive node is tried last, in seconds.
 const UNRESPONSIVE_COOLDOWN = 10;
+// An attempt may outlast the deadline by this many seconds, so that its response can arrive.
+const GRACE = 0.05;
+// A retry is worth making with this many seconds left, however slowly its node has answered before.
+const ANSWER_TIME_MAX = 0.25;
 
 /** What a client knows about the nodes. Requests without a route stick to one until it fails. */
 class Nodes {
@@ -120,6 +124,8 @@ class Attempts {
   #outageReporters = [];
   /** @type {number[]} */
   #failures = [];
+  /** How long each node took to send its last error response. @type {number[]} */
+  #answerTimes = [];
   /** The nodes that are not worth retrying. @type {number[]} */
   #unusableNodes = [];
   /** @type {StoreError | undefined} */
@@ -153,15 +159,26 @@ class Attempts {
    * @param {number} now
    */
   limit(now) {
-    return Math.max(Math.min(this.#attemptTimeout, this.#deadline - now), 0.05);
+    const remaining = this.#deadline - now;
+    const needed = (this.#answerTimes[this.node] ?? 0) + GRACE;
+    return Math.max(Math.min(this.#attemptTimeout, Math.max(remaining, needed)), GRACE);
+  }
+
+  /**
+   * Returns how long the next attempt can be delayed without being cut short, in seconds.
+   * @param {number} now
+   */
+  spareTime(now) {
+    return this.#deadline - now - (this.#answerTimes[this.node] ?? 0);
   }
 
   /**
    * Picks the next node, or throws if it is time to give up.
    * @param {StoreError} error
    * @param {number} now
+   * @param {number} elapsed How long the attempt took.
    */
-  onFailure(error, now) {
+  onFailure(error, now, elapsed) {
     if (error.code === "mistimed" && !this.isClockCorrected) {
       this.isClockCorrected = true;
       return;
@@ -186,16 +203,16 @@ class Attempts {
     const isNotRunning = isRefusal(error.cause) && !nodes.hasResponded && this.#failFast;
     if ((isNotRunning || isWrongAddress(error)) && !this.#unusableNodes.includes(node))
       this.#unusableNodes.push(node);
-    if (
-      now >= this.#deadline ||
-      this.#unusableNodes.length === nodes.count ||
-      this.#isLongOutage(error)
-    )
+    if (this.#unusableNodes.length === nodes.count || this.#isLongOutage(error))
       throw withOutcome(this.#bestError, mayBeApplied);
 
+    if (error.status) this.#answerTimes[node] = Math.min(elapsed, ANSWER_TIME_MAX);
     this.#failures[node] = (this.#failures[node] ?? 0) + (error.status ? 1 : 2);
     this.node = this.#isRouted ? nodes.defaultNode : nodes.next(node, now, this.#failures);
     this.#isRouted = false;
+
+    // A retry that is cut short would turn a definite refusal into an unknown outcome.
+    if (this.spareTime(now) <= 0) throw withOutcome(this.#bestError, mayBeApplied);
   }
 
   /**

@@ -49,9 +49,12 @@ async function sleep(seconds, signal) {
  * Sleeps for an exponential delay with jitter, so that clients do not retry in lockstep.
  * @param {number} attempt
  * @param {AbortSignal} [signal]
+ * @param {number} [secondsMax]
  */
-const backoff = (attempt, signal) =>
-  sleep((0.5 + Math.random() / 2) * Math.min(0.01 * 2 ** attempt, 0.3), signal);
+function backoff(attempt, signal, secondsMax = Infinity) {
+  const seconds = (0.5 + Math.random() / 2) * Math.min(0.01 * 2 ** attempt, 0.3);
+  return sleep(Math.max(Math.min(seconds, secondsMax), 0), signal);
+}
 
 /**
  * Returns a function that tells how many of these seconds are left. It reads two clocks, because

@@ -301,7 +301,8 @@ class Transport {
       }
 
       const calledAt = now();
-      for (let count = 0; !signal?.aborted; await backoff(count++, signal)) {
+      let spareTime = Infinity;
+      for (let count = 0; !signal?.aborted; await backoff(count++, signal, spareTime)) {
         const permits = count ? this.#retryPermits : this.#firstAttemptPermits;
         const pendingPermit = isCall && permits.acquire();
         if (pendingPermit) await pendingPermit;
@@ -337,16 +338,18 @@ class Transport {
           if (signal?.aborted) break;
           if (cause instanceof RangeError) throw cause; // The platform cannot send this request.
           const error = cause instanceof StoreError ? cause : link.onFailure(node, cause);
-          if (now() - startedAt > limit / 2) explainSlowUpload(error, request);
+          const elapsed = now() - startedAt;
+          if (elapsed > limit / 2) explainSlowUpload(error, request);
           error.mayBeApplied &&= Boolean(writtenKeys);
           if (mayArriveLate(error)) abandonedUntil = startedAt + limit;
 
-          attempts.onFailure(error, now());
+          attempts.onFailure(error, now(), elapsed);
+          spareTime = attempts.spareTime(now());
           if (error.code === "mistimed") continue;
           // Retrying after `close()` would keep the process from exiting.
           if (isClosed()) break;
           this.#warnOfRetry(error, timeout);
-          onRetry?.(now() - startedAt);
+          onRetry?.(elapsed);
         } finally {
           if (isCall) permits.release();
         }

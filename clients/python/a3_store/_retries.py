@@ -8,6 +8,11 @@ from ._errors import StoreError, TooFewCopies, WrongAddress
 from ._routes import Routes
 from ._settings import Settings
 
+# An attempt may outlast the deadline by this many seconds, so that its response can arrive.
+GRACE = 0.05
+# A retry is worth making with this many seconds left, however slowly its node has answered before.
+ANSWER_TIME_MAX = 0.25
+
 
 def _how_to_start() -> str:
     # Tests would overwrite whatever the developer keeps in a plain `a3 dev`.
@@ -48,12 +53,16 @@ class Attempts:
         self._fail_fast = fail_fast
         self._is_routed = node != routes.default_node
         self._errors: dict[int, StoreError] = {}
+        self._answer_times: dict[int, float] = {}
+        """How long each node took to send its last error response."""
 
     def limit(self) -> float:
         """Returns the timeout for the next attempt, in seconds."""
-        return max(min(self._settings.attempt_timeout, self._deadline - monotonic()), 0.05)
+        remaining = self._deadline - monotonic()
+        needed = self._answer_times.get(self.node, 0) + GRACE
+        return max(min(self._settings.attempt_timeout, max(remaining, needed)), GRACE)
 
-    def on_failure(self, error: StoreError) -> float:
+    def on_failure(self, error: StoreError, elapsed: float) -> float:
         """Picks the next node and returns the retry delay, or raises if it is time to give up."""
         if error.code == "mistimed" and not self.is_clock_corrected:
             self.is_clock_corrected = True
@@ -77,14 +86,19 @@ class Attempts:
         if error.is_transient or isinstance(error, WrongAddress):
             errors[node] = max(error, errors.get(node, error), key=_helpfulness)
 
+        if error.status:
+            self._answer_times[node] = min(elapsed, ANSWER_TIME_MAX)
+
+        # A retry that is cut short would turn a definite refusal into an unknown outcome.
+        next_node = routes.default_node if may_be_misrouted else routes.after(node)
+        spare_time = self._deadline - monotonic() - self._answer_times.get(next_node, 0)
         best_error = max(errors.values(), key=_helpfulness, default=error)
-        remaining = self._deadline - monotonic()
-        if remaining <= 0 or self._should_give_up(best_error):
+        if spare_time <= 0 or self._should_give_up(best_error):
             raise self._with_advice(best_error)
 
-        self.node = routes.default_node if may_be_misrouted else routes.after(node)
+        self.node = next_node
         self.count += 1
-        return min(backoff(self.count - 1), remaining) if self.node in errors else 0
+        return min(backoff(self.count - 1), spare_time) if next_node in errors else 0
 
     def _should_give_up(self, best_error: StoreError) -> bool:
         count = len(self.routes.addresses)

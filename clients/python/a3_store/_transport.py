@@ -125,11 +125,12 @@ class Transport:
                     result = decode(response)
                     self._succeeded_at = monotonic()
                 except StoreError as error:
-                    was_slow = monotonic() - started_at > limit / 2
+                    elapsed = monotonic() - started_at
+                    was_slow = elapsed > limit / 2
                     request.may_be_applied |= request.is_write and error.may_be_applied
                     if isinstance(error, self.final_errors) or routes is not self.routes:
                         raise
-                    delay = attempts.on_failure(error)
+                    delay = attempts.on_failure(error, elapsed)
                     self._log_retry(error)
                 else:
                     if route:
