@@ -102,6 +102,38 @@ async function batch(transport, operations, sendOptions) {
   return results;
 }
 
+/** Estimates how many values fit into a response. Replicas also send those that do not fit. */
+class ReadBatchSize {
+  keys = Infinity;
+  /** The bytes of values that filled a response. */
+  #capacity = Infinity;
+  #sampledValues = 0;
+  #sampledBytes = 0;
+
+  /** @param {any[]} records The records that fitted into a full response. */
+  shrinkTo(records) {
+    this.keys = records.length;
+    const sizes = records.map((record) => rest.entryOfItem(record)?.value.length ?? 0);
+    this.#capacity = sizes.reduce((sum, size) => sum + size, 0);
+    this.#sampledValues = this.#sampledBytes = 0;
+  }
+
+  /**
+   * Grows again if the values have become smaller.
+   * @param {number} bytes The size of a value that was read.
+   */
+  sample(bytes) {
+    this.#capacity ||= bytes; // Not even one value fitted.
+    this.#sampledValues++;
+    this.#sampledBytes += bytes;
+    if (this.#sampledValues < VALUES_PER_BATCH_MIN) return;
+
+    const averageBytes = Math.max(this.#sampledBytes / this.#sampledValues, 1);
+    this.keys = Math.max(this.keys, Math.floor(this.#capacity / averageBytes));
+    this.#sampledValues = this.#sampledBytes = 0;
+  }
+}
+
 /**
  * Yields the state of each key, in order. Values that do not fit into the first response are read
  * when the caller is ready for them.
@@ -114,12 +146,12 @@ async function batch(transport, operations, sendOptions) {
 async function* readMany(transport, keys, consistency, sendOptions) {
   /** The results that have not been yielded yet, by index. @type {Map<number, any>} */
   const results = new Map();
-  let batchSize = Infinity;
+  const batchSize = new ReadBatchSize();
 
   /** @param {number} start */
   async function readBatchFrom(start) {
     const indexes = [];
-    for (let index = start; index < keys.length && indexes.length < batchSize; index++) {
+    for (let index = start; index < keys.length && indexes.length < batchSize.keys; index++) {
       if (!results.has(index)) indexes.push(index);
     }
 
@@ -129,16 +161,19 @@ async function* readMany(transport, keys, consistency, sendOptions) {
       if (!didNotFit(reply)) results.set(indexes[position], reply);
     }
 
-    // The replicas send even the values that do not fit, so ask for no more than fitted.
-    if (replies.some(didNotFit)) batchSize = replies.filter((reply) => reply.record).length;
+    if (replies.some(didNotFit)) batchSize.shrinkTo(replies.flatMap(({ record }) => record ?? []));
   }
 
   for (const [index, key] of keys.entries()) {
-    if (!results.has(index) && batchSize >= VALUES_PER_BATCH_MIN) await readBatchFrom(index);
+    if (!results.has(index) && batchSize.keys >= VALUES_PER_BATCH_MIN) await readBatchFrom(index);
 
     const result = results.get(index);
     results.delete(index);
-    yield result ? stateOf(key, result) : await readOne(transport, key, consistency, sendOptions);
+    const state = result
+      ? stateOf(key, result)
+      : await readOne(transport, key, consistency, sendOptions);
+    batchSize.sample(state.entry?.value.length ?? 0);
+    yield state;
   }
 }
 

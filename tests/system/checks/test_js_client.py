@@ -37,7 +37,8 @@ def beside_cluster(*command: str) -> str:
 def test_calls() -> None:
     """Arguments, errors, conditions, batches, mirrors, elections, `close` and sessions."""
     install(SESSIONS, KEYV)
-    for name in ("calls", "released", "applications", "redirects", "listings", "large-values", "outcomes", "secured"):
+    for name in ("calls", "released", "applications", "redirects", "listings", "large-values", "mixed-values", "outcomes",
+                 "last-attempt", "secured"):
         beside_cluster("node", "--test-reporter=spec", f"{name}.test.mjs")
 
 

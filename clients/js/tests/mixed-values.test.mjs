@@ -1,0 +1,46 @@
+// `getMany` of large values and then small ones, against a fake node.
+
+import assert from "node:assert/strict";
+import test from "node:test";
+import { connect } from "a3-store";
+import { numbered, serve } from "./helpers.mjs";
+
+const VERSION = "0000000000000001-1-0";
+const LARGE_BYTES = 10_000;
+const valueOf = (key) => (key.startsWith("large") ? "x".repeat(LARGE_BYTES) : key);
+
+/** Starts a node whose batches have room for `fitting` large values. It logs each request. */
+function fakeNode(t, fitting, requests) {
+  return serve(t, async (request, response) => {
+    const { pathname } = new URL(request.url, "http://node");
+    requests.push(pathname);
+    if (pathname !== "/batch") {
+      response.writeHead(200, { "A3-Version": VERSION });
+      return response.end(valueOf(pathname.slice("/kv/".length)));
+    }
+
+    let body = "";
+    for await (const chunk of request) body += chunk;
+    let room = fitting * LARGE_BYTES;
+    const results = JSON.parse(body).ops.map(({ key }) => {
+      room -= valueOf(key).length;
+      if (room < 0) return { status: 413, problem: { code: "batch-answer-full" } };
+      return { status: 200, record: { key, value: valueOf(key), version: VERSION } };
+    });
+    response.writeHead(200, { "Content-Type": "application/json" }).end(JSON.stringify({ results }));
+  });
+}
+
+for (const [fitting, requestsMax] of [[0.5, 140], [10, 110], [40, 5]]) {
+  test(`small values are batched again if a batch has room for ${fitting} large ones`, async (t) => {
+    const requests = [];
+    const store = connect(await fakeNode(t, fitting, requests), { timeout: 30 });
+    t.after(() => store.close());
+    const keys = [...numbered("large-", 80), ...numbered("small-", 900)];
+
+    const entries = await store.getMany(keys);
+
+    assert.deepEqual([...entries.values()].map((entry) => entry.text()), keys.map(valueOf));
+    assert.ok(requests.length <= requestsMax, `${requests.length} requests`);
+  });
+}
