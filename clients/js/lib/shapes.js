@@ -44,13 +44,18 @@
  * @property {boolean} [cancelOnClose] Whether `close()` also stops retries and the work of `lock`.
  * @property {(message: string) => void} [onWarning] Replaces `console.warn`.
  */
-/** @typedef {{consistency?: Consistency}} Level */
-/** @typedef {Level & {timeout?: number, onTrace?: (trace: any) => void}} ReadOptions */
-/** @typedef {{onReceipt?: (receipt: Receipt) => void}} Receipts */
 /**
- * @typedef {ReadOptions & Receipts & {ifMatch?: string, ifAbsent?: boolean, ifExists?: boolean,
- *   idempotencyKey?: string}} WriteOptions
+ * Each property may be missing or `undefined`, also with TypeScript's `exactOptionalPropertyTypes`.
+ * @template T
+ * @typedef {{[Name in keyof T]?: T[Name] | undefined}} Optional
  */
-/** @typedef {WriteOptions & {ttl?: Ttl, contentType?: string}} PutOptions */
+/** @typedef {Optional<{consistency: Consistency}>} Level */
+/** @typedef {Level & Optional<{timeout: number, onTrace: (trace: any) => void}>} ReadOptions */
+/** @typedef {Optional<{onReceipt: (receipt: Receipt) => void}>} Receipts */
+/**
+ * @typedef {ReadOptions & Receipts & Optional<{ifMatch: string, ifAbsent: boolean, ifExists:
+ *   boolean, idempotencyKey: string}>} WriteOptions
+ */
+/** @typedef {WriteOptions & Optional<{ttl: Ttl, contentType: string}>} PutOptions */
 
 module.exports = {};

@@ -14,8 +14,8 @@ const { Transport, transports } = require("./transport.js");
 const { Watch, changeOf, mirror } = require("./watch.js");
 
 /**
- * @import { Change, Election, Entry, Level, Lock, Mirror, Options, PutOptions, ReadOptions,
- *   Receipts, Ttl, WriteOptions } from "./shapes.js"
+ * @import { Change, Election, Entry, Level, Lock, Mirror, Optional, Options, PutOptions,
+ *   ReadOptions, Receipts, Ttl, WriteOptions } from "./shapes.js"
  */
 
 // The options that each kind of call accepts.
@@ -188,7 +188,7 @@ class Store {
    * if this call creates the key.
    * @param {string} key
    * @param {number} amount
-   * @param {WriteOptions & {min?: number, max?: number, ttl?: number | "none"}} options
+   * @param {WriteOptions & Optional<{min: number, max: number, ttl: number | "none"}>} options
    * @returns {Promise<number>}
    */
   async add(key, amount = 1, options = {}) {
@@ -206,7 +206,7 @@ class Store {
    * new key.
    * @param {string} key
    * @param {object} patch
-   * @param {WriteOptions & {ttl?: number | "none"}} options
+   * @param {WriteOptions & Optional<{ttl: number | "none"}>} options
    * @returns {Promise<any>}
    */
   async merge(key, patch, options = {}) {
@@ -260,7 +260,7 @@ class Store {
    * @param {string} key
    * @param {(value: Buffer | undefined) => string | Uint8Array | Promise<string | Uint8Array>}
    *   change
-   * @param {ReadOptions & Receipts & {ttl?: Ttl, ifExists?: boolean}} options
+   * @param {ReadOptions & Receipts & Optional<{ttl: Ttl, ifExists: boolean}>} options
    * @returns {Promise<Buffer>}
    */
   async update(key, change, options = {}) {
@@ -309,7 +309,7 @@ class Store {
    * stored.
    * @param {Iterable<readonly [string, string | Uint8Array]> | Record<string, string | Uint8Array>}
    *   values
-   * @param {Level & Receipts & {ttl?: Ttl, contentType?: string}} options
+   * @param {Level & Receipts & Optional<{ttl: Ttl, contentType: string}>} options
    * @returns {Promise<Map<string, string>>}
    */
   async putMany(values, options = {}) {
@@ -331,7 +331,7 @@ class Store {
    * Yields the entries whose keys begin with the prefix and are UTF-8, in byte order. It starts
    * after the full key `after`, which need not exist. A listing is not a snapshot.
    * @param {string} prefix
-   * @param {Level & {after?: string, limit?: number}} options
+   * @param {Level & Optional<{after: string, limit: number}>} options
    * @returns {AsyncGenerator<Entry>}
    */
   list(prefix = "", options = {}) {
@@ -341,7 +341,7 @@ class Store {
   /**
    * Like `list`, without the values.
    * @param {string} prefix
-   * @param {Level & {after?: string, limit?: number}} options
+   * @param {Level & Optional<{after: string, limit: number}>} options
    * @returns {AsyncGenerator<string>}
    */
   keys(prefix = "", options = {}) {
@@ -386,7 +386,7 @@ class Store {
    * @template T
    * @param {string} key
    * @param {(lock: Lock) => T | Promise<T>} work
-   * @param {Level & {ttl?: number, wait?: number, holder?: string}} options
+   * @param {Level & Optional<{ttl: number, wait: number, holder: string}>} options
    * @returns {Promise<T>}
    */
   async lock(key, work, options = {}) {
@@ -413,7 +413,7 @@ class Store {
    * again.
    * @param {string} key
    * @param {(lock: Lock) => unknown} [work]
-   * @param {Level & {ttl?: number, holder?: string}} options
+   * @param {Level & Optional<{ttl: number, holder: string}>} options
    * @returns {Election}
    */
   elect(key, work, options = {}) {
@@ -442,7 +442,7 @@ class Store {
    * Yields the current keys, `synced`, and then the changes. If it misses events, it catches up by
    * yielding what changed, followed by `synced` again.
    * @param {string} prefix
-   * @param {Level & {signal?: AbortSignal}} options The signal ends the watch.
+   * @param {Level & Optional<{signal: AbortSignal}>} options The signal ends the watch.
    * @returns {AsyncGenerator<Change>}
    */
   watch(prefix = "", options = {}) {
@@ -469,8 +469,8 @@ class Store {
   /**
    * Loads the keys under the prefix into a read-only map that stays up to date until it is closed.
    * @param {string} prefix
-   * @param {Level & {onChange?: (change: Change & {key: string}) => unknown}} options `onChange`
-   *   runs after each later change of the map.
+   * @param {Level & Optional<{onChange: (change: Change & {key: string}) => unknown}>} options
+   *   `onChange` runs after each later change of the map.
    * @returns {Promise<Mirror>}
    */
   async mirror(prefix, options = {}) {

@@ -120,6 +120,9 @@ def test_types(options: argparse.Namespace) -> None:
             raise Failed("clients/js/types differs from the JSDoc: run `tests/system/run lints --write-types`")
         programs = ("tests/store.test.mjs", "tests/types.mts", "tests/subclasses.mts")
         run(tsc, "--noEmit", "--checkJs", "--strict", "--module", "nodenext", *programs, cwd=folder)
+        # `tsc --init` turns on this option.
+        run(tsc, "--noEmit", "--strict", "--exactOptionalPropertyTypes", "--skipLibCheck", "--module", "nodenext", "tests/types.mts",
+            cwd=folder)
 
 
 def test_shell() -> None:

@@ -88,23 +88,27 @@ export type Options = {
      */
     onWarning?: ((message: string) => void) | undefined;
 };
-export type Level = {
-    consistency?: Consistency;
-};
-export type ReadOptions = Level & {
-    timeout?: number;
-    onTrace?: (trace: any) => void;
-};
-export type Receipts = {
-    onReceipt?: (receipt: Receipt) => void;
-};
-export type WriteOptions = ReadOptions & Receipts & {
-    ifMatch?: string;
-    ifAbsent?: boolean;
-    ifExists?: boolean;
-    idempotencyKey?: string;
-};
-export type PutOptions = WriteOptions & {
-    ttl?: Ttl;
-    contentType?: string;
-};
+/**
+ * Each property may be missing or `undefined`, also with TypeScript's `exactOptionalPropertyTypes`.
+ */
+export type Optional<T> = { [Name in keyof T]?: T[Name] | undefined; };
+export type Level = Optional<{
+    consistency: Consistency;
+}>;
+export type ReadOptions = Level & Optional<{
+    timeout: number;
+    onTrace: (trace: any) => void;
+}>;
+export type Receipts = Optional<{
+    onReceipt: (receipt: Receipt) => void;
+}>;
+export type WriteOptions = ReadOptions & Receipts & Optional<{
+    ifMatch: string;
+    ifAbsent: boolean;
+    ifExists: boolean;
+    idempotencyKey: string;
+}>;
+export type PutOptions = WriteOptions & Optional<{
+    ttl: Ttl;
+    contentType: string;
+}>;

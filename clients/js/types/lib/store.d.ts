@@ -55,26 +55,26 @@ export class Store {
      * if this call creates the key.
      * @param {string} key
      * @param {number} amount
-     * @param {WriteOptions & {min?: number, max?: number, ttl?: number | "none"}} options
+     * @param {WriteOptions & Optional<{min: number, max: number, ttl: number | "none"}>} options
      * @returns {Promise<number>}
      */
-    add(key: string, amount?: number, options?: WriteOptions & {
-        min?: number;
-        max?: number;
-        ttl?: number | "none";
-    }): Promise<number>;
+    add(key: string, amount?: number, options?: WriteOptions & Optional<{
+        min: number;
+        max: number;
+        ttl: number | "none";
+    }>): Promise<number>;
     /**
      * Applies a JSON merge patch once, and returns the new JSON. After a retry, the JSON may include
      * later changes. A missing key is created unless `ifExists` is set. The `ttl` applies only to a
      * new key.
      * @param {string} key
      * @param {object} patch
-     * @param {WriteOptions & {ttl?: number | "none"}} options
+     * @param {WriteOptions & Optional<{ttl: number | "none"}>} options
      * @returns {Promise<any>}
      */
-    merge(key: string, patch: object, options?: WriteOptions & {
-        ttl?: number | "none";
-    }): Promise<any>;
+    merge(key: string, patch: object, options?: WriteOptions & Optional<{
+        ttl: number | "none";
+    }>): Promise<any>;
     /**
      * Writes only if the key's current version is `version`. Pass an undefined version to require
      * that the key is absent, and a null value to delete it. Returns the new version, or undefined if
@@ -91,13 +91,13 @@ export class Store {
      * @param {string} key
      * @param {(value: Buffer | undefined) => string | Uint8Array | Promise<string | Uint8Array>}
      *   change
-     * @param {ReadOptions & Receipts & {ttl?: Ttl, ifExists?: boolean}} options
+     * @param {ReadOptions & Receipts & Optional<{ttl: Ttl, ifExists: boolean}>} options
      * @returns {Promise<Buffer>}
      */
-    update(key: string, change: (value: Buffer | undefined) => string | Uint8Array | Promise<string | Uint8Array>, options?: ReadOptions & Receipts & {
-        ttl?: Ttl;
-        ifExists?: boolean;
-    }): Promise<Buffer>;
+    update(key: string, change: (value: Buffer | undefined) => string | Uint8Array | Promise<string | Uint8Array>, options?: ReadOptions & Receipts & Optional<{
+        ttl: Ttl;
+        ifExists: boolean;
+    }>): Promise<Buffer>;
     /**
      * Returns the entries of those keys that have a value.
      * @param {Iterable<string>} keys
@@ -110,34 +110,34 @@ export class Store {
      * stored.
      * @param {Iterable<readonly [string, string | Uint8Array]> | Record<string, string | Uint8Array>}
      *   values
-     * @param {Level & Receipts & {ttl?: Ttl, contentType?: string}} options
+     * @param {Level & Receipts & Optional<{ttl: Ttl, contentType: string}>} options
      * @returns {Promise<Map<string, string>>}
      */
-    putMany(values: Iterable<readonly [string, string | Uint8Array]> | Record<string, string | Uint8Array>, options?: Level & Receipts & {
-        ttl?: Ttl;
-        contentType?: string;
-    }): Promise<Map<string, string>>;
+    putMany(values: Iterable<readonly [string, string | Uint8Array]> | Record<string, string | Uint8Array>, options?: Level & Receipts & Optional<{
+        ttl: Ttl;
+        contentType: string;
+    }>): Promise<Map<string, string>>;
     /**
      * Yields the entries whose keys begin with the prefix and are UTF-8, in byte order. It starts
      * after the full key `after`, which need not exist. A listing is not a snapshot.
      * @param {string} prefix
-     * @param {Level & {after?: string, limit?: number}} options
+     * @param {Level & Optional<{after: string, limit: number}>} options
      * @returns {AsyncGenerator<Entry>}
      */
-    list(prefix?: string, options?: Level & {
-        after?: string;
-        limit?: number;
-    }): AsyncGenerator<Entry>;
+    list(prefix?: string, options?: Level & Optional<{
+        after: string;
+        limit: number;
+    }>): AsyncGenerator<Entry>;
     /**
      * Like `list`, without the values.
      * @param {string} prefix
-     * @param {Level & {after?: string, limit?: number}} options
+     * @param {Level & Optional<{after: string, limit: number}>} options
      * @returns {AsyncGenerator<string>}
      */
-    keys(prefix?: string, options?: Level & {
-        after?: string;
-        limit?: number;
-    }): AsyncGenerator<string>;
+    keys(prefix?: string, options?: Level & Optional<{
+        after: string;
+        limit: number;
+    }>): AsyncGenerator<string>;
     /**
      * Deletes the keys that begin with the prefix, and returns how many there were.
      * @param {string} prefix
@@ -150,49 +150,49 @@ export class Store {
      * @template T
      * @param {string} key
      * @param {(lock: Lock) => T | Promise<T>} work
-     * @param {Level & {ttl?: number, wait?: number, holder?: string}} options
+     * @param {Level & Optional<{ttl: number, wait: number, holder: string}>} options
      * @returns {Promise<T>}
      */
-    lock<T>(key: string, work: (lock: Lock) => T | Promise<T>, options?: Level & {
-        ttl?: number;
-        wait?: number;
-        holder?: string;
-    }): Promise<T>;
+    lock<T>(key: string, work: (lock: Lock) => T | Promise<T>, options?: Level & Optional<{
+        ttl: number;
+        wait: number;
+        holder: string;
+    }>): Promise<T>;
     /**
      * Campaigns until it is closed. `work` runs for each term, and must end when `lock.signal`
      * aborts. If it returns, the term continues. If it throws, this client resigns and campaigns
      * again.
      * @param {string} key
      * @param {(lock: Lock) => unknown} [work]
-     * @param {Level & {ttl?: number, holder?: string}} options
+     * @param {Level & Optional<{ttl: number, holder: string}>} options
      * @returns {Election}
      */
-    elect(key: string, work?: (lock: Lock) => unknown, options?: Level & {
-        ttl?: number;
-        holder?: string;
-    }): Election;
+    elect(key: string, work?: (lock: Lock) => unknown, options?: Level & Optional<{
+        ttl: number;
+        holder: string;
+    }>): Election;
     /**
      * Yields the current keys, `synced`, and then the changes. If it misses events, it catches up by
      * yielding what changed, followed by `synced` again.
      * @param {string} prefix
-     * @param {Level & {signal?: AbortSignal}} options The signal ends the watch.
+     * @param {Level & Optional<{signal: AbortSignal}>} options The signal ends the watch.
      * @returns {AsyncGenerator<Change>}
      */
-    watch(prefix?: string, options?: Level & {
-        signal?: AbortSignal;
-    }): AsyncGenerator<Change>;
+    watch(prefix?: string, options?: Level & Optional<{
+        signal: AbortSignal;
+    }>): AsyncGenerator<Change>;
     /**
      * Loads the keys under the prefix into a read-only map that stays up to date until it is closed.
      * @param {string} prefix
-     * @param {Level & {onChange?: (change: Change & {key: string}) => unknown}} options `onChange`
-     *   runs after each later change of the map.
+     * @param {Level & Optional<{onChange: (change: Change & {key: string}) => unknown}>} options
+     *   `onChange` runs after each later change of the map.
      * @returns {Promise<Mirror>}
      */
-    mirror(prefix: string, options?: Level & {
-        onChange?: (change: Change & {
+    mirror(prefix: string, options?: Level & Optional<{
+        onChange: (change: Change & {
             key: string;
         }) => unknown;
-    }): Promise<Mirror>;
+    }>): Promise<Mirror>;
     #private;
 }
 /**
@@ -207,6 +207,7 @@ import type { ReadOptions } from "./shapes.js";
 import type { Entry } from "./shapes.js";
 import type { PutOptions } from "./shapes.js";
 import type { WriteOptions } from "./shapes.js";
+import type { Optional } from "./shapes.js";
 import type { Receipts } from "./shapes.js";
 import type { Ttl } from "./shapes.js";
 import type { Level } from "./shapes.js";
