@@ -78,10 +78,18 @@ def wheel(program: Program | None, work: pathlib.Path) -> None:
 
 
 def npm(program: Program | None, work: pathlib.Path) -> None:
-    """Beside a program, the client depends on that one alone. npm then asks no registry for the others."""
-    platforms = [npm_program(program, work)] if program else NPM_PLATFORMS
-    programs = {f"@a3-store/{platform}": VERSION for platform in platforms}
-    npm_pack(copy_client("js", work), {**MANIFEST, "optionalDependencies": programs})
+    """The published client installs the program for its platform. A client that is built beside a program does not."""
+    if program:
+        # No package manager asks a registry for an optional peer. With an exact version, npm would
+        # remove the program when only the client is upgraded.
+        name = f"@a3-store/{npm_program(program, work)}"
+        dependencies = {
+            "peerDependencies": {**MANIFEST["peerDependencies"], name: "*"},
+            "peerDependenciesMeta": {**MANIFEST["peerDependenciesMeta"], name: {"optional": True}},
+        }
+    else:
+        dependencies = {"optionalDependencies": {f"@a3-store/{platform}": VERSION for platform in NPM_PLATFORMS}}
+    npm_pack(copy_client("js", work), {**MANIFEST, **dependencies})
 
 
 def npm_program(program: Program, work: pathlib.Path) -> str:

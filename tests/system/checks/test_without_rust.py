@@ -1,6 +1,7 @@
 """Installs the wheel and the npm packages as docs/operations/install.md describes, for a user who has neither Rust nor a3."""
 
 import contextlib
+import http.server
 import json
 import os
 import pathlib
@@ -10,11 +11,12 @@ import signal
 import subprocess
 import sys
 import tempfile
+import threading
 import time
 from collections.abc import Iterator
 
 import pytest
-from cluster import ROOT, Client, adjacent_ports, aim, check, debian, download, free_ports, note, program, run, wait_until
+from cluster import ROOT, Client, adjacent_ports, aim, check, debian, download, free_ports, note, npm_with, program, run, wait_until
 from packages import LEFT_BY_TOOLS, build, uv
 from pages import command
 
@@ -133,6 +135,28 @@ def test_npm(tmp_path: pathlib.Path) -> None:
     serve_and_stop("node_modules/.bin/a3-store dev")
     check_exit_code_and_streams("npx", "a3-store")
     note(run("node", "--test")[-200:])  # `npm test` would put the binary on the PATH.
+
+
+def test_pnpm(tmp_path: pathlib.Path) -> None:
+    """pnpm installs the two package files without asking a registry for the binary, and the client finds it."""
+    pnpm = os.path.join(npm_with("pnpm", "pnpm@10.20.0"), "node_modules", ".bin", "pnpm")
+    User(tmp_path, "npm")
+    pathlib.Path("package.json").write_text("{}")
+    asked: list[str] = []
+
+    class EmptyRegistry(http.server.BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            asked.append(self.path)
+            self.send_error(404)
+
+    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), EmptyRegistry) as registry:
+        threading.Thread(target=registry.serve_forever, daemon=True).start()
+        pathlib.Path(".npmrc").write_text(f"@a3-store:registry=http://127.0.0.1:{registry.server_port}\n")
+        download(pnpm, "add", "--store-dir", "store", *map(str, tmp_path.glob("a3-store-*.tgz")))
+
+    assert asked == []
+    binary = run("node", "-p", "require('./node_modules/a3-store/lib/program.js').findBinary()").strip()
+    assert run(binary, "--version") == run(program(), "--version")
 
 
 @pytest.mark.parametrize("kind", ["wheel", "npm"])
