@@ -156,7 +156,8 @@ async fn generated_clients_swap_increment_and_change_a_ttl() {
     }
 }
 
-/// PCRE has no `\u` escapes, and RE2 has neither those nor lookarounds.
+/// PCRE has no `\u` escapes, and RE2 has neither those nor lookarounds. Ruby rejects an escape
+/// above `\x7f`.
 #[test]
 fn patterns_use_only_syntax_that_every_engine_knows() {
     let patterns = Vec::from_iter(DOCUMENT.lines().filter(|line| line.contains(r#""pattern":"#)));
@@ -165,6 +166,9 @@ fn patterns_use_only_syntax_that_every_engine_knows() {
     for pattern in patterns {
         assert!(!pattern.contains(r"\u"), "{pattern}");
         assert!(!pattern.contains("(?"), "{pattern}");
+
+        let mut escapes = pattern.split(r"\x").skip(1);
+        assert!(escapes.all(|digits| digits < "8"), "{pattern}");
     }
 }
 

@@ -91,11 +91,12 @@ fn parse_unquoted(line: &[u8]) -> Option<EntityTags> {
 }
 
 /// Returns the OpenAPI schema for the headers that [`parse_tags`] accepts. The schema does not
-/// limit the number of tags. Generated clients compile the pattern, and PHP rejects `\u` escapes.
+/// limit the number of tags. Generated clients compile the pattern, and no way of writing a
+/// character above ASCII works in both PHP and Ruby.
 pub(super) fn tags_schema() -> ObjectBuilder {
     let tags = "^(\\*|[0-9a-f]{16}(-(0|[1-9a-f][0-9a-f]{0,7})){2}|\
-        [ \\t,]*(W/)?\"[!#-~\\x80-\\xff]*\"\
-        ([ \\t]*,[ \\t,]*(W/)?\"[!#-~\\x80-\\xff]*\")*[ \\t,]*)$";
+        [ \\t,]*(W/)?\"[^\\x00-\\x20\"\\x7f]*\"\
+        ([ \\t]*,[ \\t,]*(W/)?\"[^\\x00-\\x20\"\\x7f]*\")*[ \\t,]*)$";
     custom_format("entity-tags", tags)
 }
 
