@@ -88,6 +88,27 @@ async fn key_is_created_only_once() {
 }
 
 #[tokio::test]
+async fn quoted_star_means_the_star_only_in_the_if_none_match_of_a_write() {
+    const QUOTED_STAR: &str = "\"*\"";
+    let cluster = Cluster::single().await;
+    let node = cluster.at(1);
+    let put_if =
+        async |name| write_with_retries(&node, "PUT", "/kv/k", &[(name, QUOTED_STAR)], "1").await;
+
+    let created = put_if("if-none-match").await;
+    created.receipt(201, "stored");
+    refused(&put_if("if-none-match").await, Some(&etag(&created)));
+    refused(&put_if("if-match").await, Some(&etag(&created)));
+
+    let ops = json!([{"op": "put", "key": "k", "value": "2", "if_none_match": QUOTED_STAR}]);
+    let batch = node.post("/batch?timeout=30s", json!({"ops": ops}).to_string()).await;
+    assert_eq!(batch.json()["results"][0]["status"], 412, "{batch:?}");
+
+    let read = node.request("GET", "/kv/k", &[("if-none-match", QUOTED_STAR)], "").await;
+    assert_eq!((read.status, &read.body[..]), (200, &b"1"[..]));
+}
+
+#[tokio::test]
 async fn value_changes_only_with_its_current_etag() {
     let cluster = Cluster::of_three().await;
     let one = cluster.at(1);

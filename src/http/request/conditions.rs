@@ -79,10 +79,14 @@ headers! {
 impl<'a> WriteConditions<'a> {
     /// Parses a write's conditional headers. Fails with `bad-request` if any is malformed.
     pub(in crate::http) fn from_headers(headers: &'a HeaderMap) -> Result<Self, Problem> {
-        let condition = Condition {
-            if_none_match: parse_tags(headers, &IF_NONE_MATCH)?,
-            ..parse_match_condition(headers)?
-        };
+        // As an ETag, the quoted star would match nothing, and so let a create overwrite the key.
+        let is_quoted_star = |line: &HeaderValue| line.as_bytes().trim_ascii() == b"\"*\"";
+        let mut if_none_match = parse_tags(headers, &IF_NONE_MATCH)?;
+        if headers.get_all(IF_NONE_MATCH).iter().any(is_quoted_star) {
+            if_none_match = Some(EntityTags::Any);
+        }
+
+        let condition = Condition { if_none_match, ..parse_match_condition(headers)? };
         Ok(Self { condition, key: idempotency_key(headers)? })
     }
 
