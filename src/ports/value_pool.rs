@@ -8,8 +8,8 @@
 //! A value can only be compared with the others once it is in memory. Until then, it needs room of
 //! its own: while it is *loading* from the disk, or *arriving* from a peer.
 //!
-//! Handoff and anti-entropy load their huge values from the same budget. They get half of it at
-//! most, because a slow peer can keep a value in memory for a long time.
+//! Handoff and anti-entropy load their huge values from the same budget. They get only half of it,
+//! because a slow peer can keep a value in memory for a long time.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -25,8 +25,8 @@ use tokio::time::{Instant, sleep};
 /// replies, which the node then depends on.
 const ARRIVAL_WAIT_MAX: Duration = Duration::from_millis(500);
 const ARRIVAL_CHECK_INTERVAL: Duration = Duration::from_millis(5);
-/// How long repair waits for clients to make room. It then exceeds the budget, because clients must
-/// not be able to stop it.
+/// How long repair waits for room. It then exceeds the budget, and its own share by one value,
+/// because neither clients nor one slow peer may stop it.
 const REPAIR_WAIT_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
@@ -44,6 +44,8 @@ struct Usage {
     held: usize,
     /// The part of `loading` and `held` that repair uses.
     repair: usize,
+    /// The one value by which repair exceeds its share.
+    extra_repair: usize,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -52,6 +54,7 @@ enum Purpose {
     Arriving,
     Held,
     Repair,
+    ExtraRepair,
 }
 
 /// Reserved memory, which is released on drop.
@@ -103,11 +106,18 @@ impl ValuePool {
     ) -> Option<RepairReservation> {
         let mut usage = self.usage.lock();
         let is_within_share = usage.repair == 0 || usage.repair + bytes <= self.bytes_max / 2;
-        let may_load = self.can_load(&usage, bytes) || waited >= REPAIR_WAIT_MAX;
+        let is_overdue = waited >= REPAIR_WAIT_MAX;
+        let share = if is_within_share {
+            Purpose::Repair
+        } else if is_overdue && usage.extra_repair == 0 {
+            Purpose::ExtraRepair
+        } else {
+            return None;
+        };
 
-        (is_within_share && may_load).then(|| RepairReservation {
+        (is_overdue || self.can_load(&usage, bytes)).then(|| RepairReservation {
             loading: self.add(&mut usage, Purpose::Loading, bytes),
-            share: self.add(&mut usage, Purpose::Repair, bytes),
+            share: self.add(&mut usage, share, bytes),
         })
     }
 
@@ -230,6 +240,7 @@ impl Usage {
             Purpose::Arriving => &mut self.arriving,
             Purpose::Held => &mut self.held,
             Purpose::Repair => &mut self.repair,
+            Purpose::ExtraRepair => &mut self.extra_repair,
         }
     }
 }
@@ -347,14 +358,21 @@ mod tests {
     }
 
     #[test]
-    fn repair_gets_half_of_the_budget_or_one_value_however_long_it_waits() {
+    fn repair_gets_half_of_the_budget_or_one_value_and_one_more_after_waiting() {
         for (value_mib, expected_count) in [(2, 16), (16, 2), (32, 1), (100, 1)] {
             let values = ValuePool::new(64 * MIB);
-            let reserve = || values.reserve_for_repair(value_mib * MIB, REPAIR_WAIT_MAX);
+            let reserve_all = |waited| {
+                let reserve = || values.reserve_for_repair(value_mib * MIB, waited);
+                Vec::from_iter(std::iter::from_fn(reserve))
+            };
 
-            let reservations = Vec::from_iter(std::iter::from_fn(reserve));
+            let within_share = reserve_all(Duration::ZERO);
+            assert_eq!(within_share.len(), expected_count, "{value_mib} MiB");
 
-            assert_eq!(reservations.len(), expected_count, "{value_mib} MiB");
+            // The extra value can be taken again once it is released.
+            for _ in 0..2 {
+                assert_eq!(reserve_all(REPAIR_WAIT_MAX).len(), 1, "{value_mib} MiB");
+            }
         }
     }
 
