@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use a3_ports::{CallKind, Refusal, ReplicaReply, ReplyTo, StoreError, StoreFuture, ValuePool};
 use a3_types::limits::SMALL_VALUE_BYTES_MAX;
+use a3_types::{Key, Slot};
 use futures_util::FutureExt;
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::oneshot;
@@ -26,6 +27,9 @@ use super::engine::{BATCH_BYTES_MAX, Mutation, MutationOutcome};
 
 /// The maximum number of mutations per transaction, which bounds how long later ones wait.
 pub(crate) const BATCH_MUTATIONS_MAX: usize = 1024;
+
+/// Deletes that free up to this much are never deferred. A whole batch of them fits one transaction.
+const CHEAP_DELETE_BYTES_MAX: usize = BATCH_BYTES_MAX as usize / BATCH_MUTATIONS_MAX;
 
 /// The maximum number of queued mutations.
 const QUEUE_LEN_MAX: usize = 65_536;
@@ -60,10 +64,14 @@ impl MutationJob {
     }
 
     /// Whether later mutations may overtake this one. The network can delay a delete just as well.
-    fn may_be_deferred(&self) -> bool {
-        let is_delete =
-            matches!(&self.mutation, Mutation::Write { record, .. } if record.is_tombstone());
-        is_delete || self.kind.is_background()
+    fn may_be_deferred(&self, stored_bytes: impl Fn(Slot, &Key) -> usize) -> bool {
+        match &self.mutation {
+            _ if self.kind.is_background() => true,
+            Mutation::Write { token, key, record } if record.is_tombstone() => {
+                stored_bytes(token.slot(), key) > CHEAP_DELETE_BYTES_MAX
+            }
+            _ => false,
+        }
     }
 
     fn is_replica_request(&self) -> bool {
@@ -146,20 +154,28 @@ impl WriteQueue {
         self.wakeup.notify_one();
     }
 
-    /// Takes back the deletes and low-priority mutations in `jobs`, so that other writes need not
-    /// wait for them. They stay if a new topology has to follow them.
-    pub(crate) fn defer(&self, jobs: &mut VecDeque<MutationJob>) {
+    /// Takes back the deletes of large values and the low-priority mutations in `jobs`, so that
+    /// other writes need not wait for them. They stay if a new topology has to follow them.
+    pub(crate) fn defer(
+        &self,
+        jobs: &mut VecDeque<MutationJob>,
+        stored_bytes: impl Fn(Slot, &Key) -> usize,
+    ) {
+        // This reads the database, so it comes before the lock, which all senders need.
+        let is_deferred = Vec::from_iter(jobs.iter().map(|job| job.may_be_deferred(&stored_bytes)));
+
         let mut backlog = self.backlog.lock();
         if jobs.iter().chain(&backlog.jobs).any(MutationJob::is_topology) {
             return;
         }
 
-        let (deferred, kept): (VecDeque<_>, _) =
-            jobs.drain(..).partition(MutationJob::may_be_deferred);
-        *jobs = kept;
-        for job in deferred.into_iter().rev() {
-            backlog.low_priority_bytes += job.queued_bytes();
-            backlog.low_priority_jobs.push_front(job);
+        for (job, is_deferred) in std::mem::take(jobs).into_iter().zip(is_deferred).rev() {
+            if is_deferred {
+                backlog.low_priority_bytes += job.queued_bytes();
+                backlog.low_priority_jobs.push_front(job);
+            } else {
+                jobs.push_front(job);
+            }
         }
     }
 
@@ -480,7 +496,7 @@ mod tests {
             if has_topology {
                 drop(submit_mutation(&queue, Mutation::Topology(topology(1))));
             }
-            queue.defer(&mut jobs);
+            queue.defer(&mut jobs, |_, _| CHEAP_DELETE_BYTES_MAX + 1);
 
             let sizes =
                 |jobs: VecDeque<_>| Vec::from_iter(jobs.iter().map(MutationJob::queued_bytes));

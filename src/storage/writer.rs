@@ -194,7 +194,7 @@ impl WriterThread {
         }
 
         if applied_count < job_count {
-            self.queue.defer(jobs);
+            self.queue.defer(jobs, |slot, key| row::large_value_len(&self.engine.conn, slot, key));
         }
 
         self.checkpointer.on_commit(&self.engine.conn);

@@ -35,6 +35,17 @@ fn job(mutation: Mutation, inbox: Arc<dyn Inbox>, tag: u64) -> MutationJob {
     MutationJob { mutation, reply_to, kind: CallKind::Client }
 }
 
+/// Runs the writer until the queue is closed and empty.
+fn run_writer(dir: &Path, queue: Arc<WriteQueue>) {
+    let engine = engine(dir);
+    let status = Arc::new(StoreStatus::new(Arc::new(SystemClock), 0));
+    let disk = disk_space::Disk::new(dir.join("a3.db"), dir.join("a3.db-wal"), 1 << 28);
+    let checkpointer = Arc::new(Checkpointer::new(status.clone(), engine.counters.clone(), disk));
+    let watermarks = PrefixRules::default();
+    WriterThread { engine, queue, value_pool: ValuePool::new(0), status, checkpointer, watermarks }
+        .run();
+}
+
 #[test]
 fn clock_reservation_overtakes_large_values_that_the_writer_has_already_taken() {
     let dir = tempfile::tempdir().unwrap();
@@ -51,15 +62,40 @@ fn clock_reservation_overtakes_large_values_that_the_writer_has_already_taken() 
         queue.push([job(mutation, inbox.clone(), tag)].into_iter());
     }
 
-    let engine = engine(dir.path());
-    let status = Arc::new(StoreStatus::new(Arc::new(SystemClock), 0));
-    let disk =
-        disk_space::Disk::new(dir.path().join("a3.db"), dir.path().join("a3.db-wal"), 1 << 28);
-    let checkpointer = Arc::new(Checkpointer::new(status.clone(), engine.counters.clone(), disk));
-    let watermarks = PrefixRules::default();
-    WriterThread { engine, queue, value_pool: ValuePool::new(0), status, checkpointer, watermarks }
-        .run();
+    run_writer(dir.path(), queue);
 
     let order: Vec<u64> = replies.try_iter().map(|(tag, _)| tag).collect();
     assert_eq!(order, [1, RESERVATION_TAG, 2, 3]);
+}
+
+#[test]
+fn small_deletes_and_writes_overtake_the_deletes_of_large_values() {
+    let dir = tempfile::tempdir().unwrap();
+    let queue = Arc::new(WriteQueue::new(usize::MAX));
+    let (sender, replies) = mpsc::channel();
+    let inbox = Arc::new(ChannelInbox(sender));
+
+    // Storing one of these values fills a transaction, and so does deleting it.
+    let large = || Content::value(vec![7; BATCH_BYTES_MAX as usize]);
+    let writes = [
+        ("small", Content::value("1")),
+        ("first", large()),
+        ("second", large()),
+        ("first", Content::Tombstone),
+        ("second", Content::Tombstone),
+        ("small", Content::Tombstone),
+        ("new", Content::value("2")),
+    ];
+    for (tag, (name, content)) in (1..).zip(writes) {
+        let key = key(name);
+        let record = record(&key, tag, content);
+        let mutation = Mutation::Write { token: key.token(seed()), key, record };
+        queue.push([job(mutation, inbox.clone(), tag)].into_iter());
+    }
+    queue.close();
+
+    run_writer(dir.path(), queue);
+
+    let order: Vec<u64> = replies.try_iter().map(|(tag, _)| tag).collect();
+    assert_eq!(order, [1, 2, 3, 4, 6, 7, 5]);
 }
