@@ -479,6 +479,27 @@ async fn invalid_requests_are_rejected_before_any_write() {
 }
 
 #[tokio::test]
+async fn csv_whose_newlines_curl_has_stripped_is_rejected() {
+    let cluster = Cluster::single().await;
+    let node = cluster.at(1);
+    let curl = async |query: &str, body: &'static str| {
+        let headers = [("content-type", "application/x-www-form-urlencoded")];
+        node.request("POST", &format!("/import?key_column=id{query}"), &headers, body).await
+    };
+
+    for query in ["", "&format=csv"] {
+        let problem = curl(query, "id,name1,ada2,bob").await.problem(400, "bad-body");
+        assert!(problem["detail"].as_str().unwrap().contains("--data-binary"), "{problem}");
+    }
+
+    for intact in ["id,name\n1,ada", "id,name\r2,bob", r#"{"id":3,"name":"eve"}"#] {
+        assert_eq!(curl("", intact).await.json()["stored"], 1, "{intact}");
+    }
+    let header_only = node.request("POST", "/import?key_column=id", CSV, "id,name").await;
+    assert_eq!(header_only.status, 200, "{header_only:?}");
+}
+
+#[tokio::test]
 async fn import_keeps_a_conflicting_write_of_each_cluster() {
     let one = Cluster::of_three().await;
     let other = Cluster::single().await;

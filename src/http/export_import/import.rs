@@ -22,7 +22,7 @@ use axum::Json;
 use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::HeaderMap;
-use axum::http::header::CONTENT_ENCODING;
+use axum::http::header::{CONTENT_ENCODING, CONTENT_TYPE};
 use bytes::Bytes;
 use futures_util::stream;
 use parking_lot::Mutex;
@@ -152,6 +152,7 @@ pub(super) async fn import(State(api): Api, request: Request) -> Result<Json<Imp
     let mut source = ImportSource {
         body,
         records: BodyRecordReader::new(format, longest_line_bytes)
+            .with_content_type(parts.headers.get(CONTENT_TYPE))
             .with_key_columns(params.key_column),
         assigns_new_versions: restamp,
         prefix: params.prefix.unwrap_or_default(),

@@ -65,6 +65,9 @@ const FORMAT: ParameterKind<TransferFormat> = ParameterKind::new(
     || string_enum(["ndjson", "jsonl", "csv"]),
 );
 
+/// The content type that curl sends by default, also with `-d`, which strips a file's newlines.
+const FORM: &str = "application/x-www-form-urlencoded";
+
 impl TransferFormat {
     /// Returns the format that the `Content-Type` header declares, or `None` for the generic types
     /// that clients send by default. Fails if the type is not supported.
@@ -74,11 +77,9 @@ impl TransferFormat {
 
         match text.split(';').next().unwrap_or_default().trim() {
             // Browsers on Windows label CSV files with Excel's content type.
-            ""
-            | "text/plain"
-            | "application/octet-stream"
-            | "application/x-www-form-urlencoded"
-            | "application/vnd.ms-excel" => Ok(None),
+            "" | "text/plain" | "application/octet-stream" | FORM | "application/vnd.ms-excel" => {
+                Ok(None)
+            }
             NDJSON
             | "application/ndjson"
             | "application/jsonl"

@@ -1,16 +1,17 @@
 //! Detects the format of an import from its first bytes, and feeds the body to the right parser.
 
+use axum::http::HeaderValue;
 use bytes::{Bytes, BytesMut};
 use serde::de::IgnoredAny;
 use serde_json::Deserializer;
 
-use super::TransferFormat;
-use super::csv::{CsvLayout, CsvRowReader, HEADER_BYTES_MAX};
+use super::csv::{CsvLayout, CsvRowReader, HEADER_BYTES_MAX, single_line_error};
 use super::encoding::TextDecoder;
 use super::json_values::JsonRecordReader;
 use super::key_columns::{KeyColumns, ROW_BYTES_MAX, SeenKeys};
 use super::line::{DETECTION_BYTES_MAX, NumberedLine};
 use super::ndjson::NdjsonLineReader;
+use super::{FORM, TransferFormat};
 use crate::http::problem::{Code, Problem};
 
 /// How many times format detection may be retried as soon as a new line arrives. Without these
@@ -19,10 +20,11 @@ const EAGER_DETECTIONS_MAX: usize = 64;
 /// The fields of an etcd response. Any can come first, since tools such as `jq -S` reorder them.
 const ETCD_FIELDS: [&[u8]; 4] = [b"\"header\"", b"\"kvs\"", b"\"more\"", b"\"count\""];
 /// The magic numbers of files that are often uploaded by mistake, and the error for each.
-const UNSUPPORTED_FORMATS: [(&[u8], &str); 3] = [
+const UNSUPPORTED_FORMATS: [(&[u8], &str); 4] = [
     (b"PK\x03\x04", "the body is a ZIP file, such as a spreadsheet; save it as CSV"),
     (b"\xd0\xcf\x11\xe0", "the body is an Excel file (.xls); save it as CSV"),
     (b"\x1f\x8b", "the body is compressed with gzip; decompress it first with `gunzip -c FILE`"),
+    (b"SQLite format 3\0", "the body is a SQLite database; to load a backup, use `a3 restore`"),
 ];
 
 /// The detected format of a body.
@@ -193,6 +195,8 @@ enum RecordSplitter {
 /// An incremental parser for all supported import formats.
 pub(super) struct BodyRecordReader {
     declared_format: Option<TransferFormat>,
+    /// Whether the client may have stripped the newlines, as `curl -d` does.
+    may_lack_newlines: bool,
     line_bytes_max: usize,
     decoder: TextDecoder,
     /// Buffers the start of the body until its layout is known.
@@ -212,6 +216,7 @@ impl BodyRecordReader {
     pub(super) fn new(declared_format: Option<TransferFormat>, line_bytes_max: usize) -> Self {
         Self {
             declared_format,
+            may_lack_newlines: false,
             line_bytes_max,
             decoder: TextDecoder::default(),
             detection_buffer: BytesMut::new(),
@@ -230,6 +235,10 @@ impl BodyRecordReader {
             self.line_bytes_max = self.line_bytes_max.min(ROW_BYTES_MAX);
         }
         Self { key_columns, ..self }
+    }
+
+    pub(super) fn with_content_type(self, content_type: Option<&HeaderValue>) -> Self {
+        Self { may_lack_newlines: content_type.is_some_and(|found| found == FORM), ..self }
     }
 
     /// Adds a chunk of the body. The caller must have consumed all earlier records, and must set
@@ -273,6 +282,12 @@ impl BodyRecordReader {
         let Some(layout) = layout else {
             return Ok(());
         };
+
+        // Without its newlines, a table would pass for a header that no rows follow.
+        let is_single_line = !contains_any(&self.detection_buffer, &[b"\n", b"\r"]);
+        if matches!(layout, BodyLayout::Csv(_)) && self.may_lack_newlines && is_single_line {
+            return Err(single_line_error());
+        }
 
         self.format_description =
             layout.describe(if self.decoder.is_utf16() { "UTF-16" } else { "UTF-8" });
@@ -445,6 +460,7 @@ mod tests {
 
         assert!(detail(b"PK\x03\x04\x14\0").contains("save it as CSV"));
         assert!(detail(b"\x1f\x8b\x08\0").contains("gunzip"));
+        assert!(detail(b"SQLite format 3\0\x10\0").contains("`a3 restore`"));
         assert!(detail(b"\0\0bolt\n").contains("binary file"));
         assert!(detail(b"city,Fes\n").contains("line 1 is \"city,Fes\""));
         let long =

@@ -314,7 +314,8 @@ impl Restore<'_> {
             return Err(self.invalid_backup_error("the file is empty"));
         }
         if let Some(reason) = page_check::check_header(database).map_err(io_error(database))? {
-            return Err(self.invalid_backup_error(reason));
+            let advice = "to load an export, use `a3 import`";
+            return Err(self.invalid_backup_error(format!("{reason}; {advice}")));
         }
 
         let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;

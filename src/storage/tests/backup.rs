@@ -224,6 +224,9 @@ fn damaged_backups_are_rejected_with_the_reason() {
     });
     assert!(text.contains("header"), "{text}");
 
+    let export = error_after(&|bytes| *bytes = br#"{"key":"a","value":"1"}"#.to_vec());
+    assert!(export.contains("`a3 import`"), "{export}");
+
     let description = error_after(&|bytes| flip(bytes, b"taken_ms", 11));
     assert!(description.contains("the backup metadata is damaged"), "{description}");
 

@@ -40,8 +40,6 @@ const COLUMN_ERRORS_MAX: usize = 10;
 /// A quote that is still open after this many bytes is taken for a stray one in a title.
 const WRAPPED_HEADER_BYTES_MAX: usize = 16 * 1024;
 /// The error for a body that consists of nothing but an invalid header.
-const SINGLE_LINE_ERROR: &str = "the body is a single line; `curl -d` strips newlines, so send the \
-    file with --data-binary or -T";
 /// Advice for spreadsheets that have a row of group headings above the column names.
 pub(super) const TWO_ROW_HEADER_ADVICE: &str =
     "If the header has two rows, merge them and give each column a unique name";
@@ -133,11 +131,7 @@ impl CsvLayout {
             check_encoding(row, separator, line_number)?;
             let columns =
                 parse_columns(&cells, line_number, key_columns.is_some()).map_err(|problem| {
-                    if line_length(start).is_some() {
-                        problem
-                    } else {
-                        bad_header(SINGLE_LINE_ERROR.into())
-                    }
+                    if line_length(start).is_some() { problem } else { single_line_error() }
                 })?;
 
             let has_space_after_separator =
@@ -236,6 +230,12 @@ fn first_row(text: &[u8], at_eof: bool, separator: u8) -> Option<&[u8]> {
     }
 
     if at_eof { through_line_at(0) } else { None }
+}
+
+pub(in crate::http::export_import) fn single_line_error() -> Problem {
+    let detail = "the body is a single line; `curl -d` strips newlines, so send the file with \
+        --data-binary or -T";
+    bad_header(detail.into())
 }
 
 /// Returns the length of the first line including its `\n`, `\r\n` or `\r`. Returns `None` if the
