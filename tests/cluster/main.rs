@@ -174,6 +174,42 @@ async fn request_id_appears_in_the_logs_of_all_nodes() {
 }
 
 #[tokio::test]
+async fn node_with_a_rest_port_in_its_seeds_names_the_mistake() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut seed = Node::new(1, dir.path().join("seed"), &[]);
+    seed.start();
+    seed.ready().await;
+
+    let mut joiner = Node::new(2, dir.path().join("joiner"), &[("SEEDS", seed.http.clone())]);
+    joiner.start();
+
+    joiner.logged("SEEDS takes mesh ports").await;
+}
+
+#[tokio::test]
+async fn upload_in_too_many_tiny_frames_is_explained_in_the_log() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut node = Node::new(1, dir.path().join("n1"), &[]);
+    node.start();
+    node.ready().await;
+
+    let socket = TcpStream::connect(&node.http).await.unwrap();
+    let (mut client, connection) = h2::client::handshake(socket).await.unwrap();
+    let request = http::Request::post(format!("http://{}/import", node.http));
+    let (_response, mut body) = client.send_request(request.body(()).unwrap(), false).unwrap();
+
+    // The node cannot store the rows as fast as they arrive, so their frames pile up.
+    body.send_data("key,value\n".into(), false).unwrap();
+    for number in 0..100_000 {
+        body.send_data(format!("{number},v\n").into(), false).unwrap();
+    }
+    let sent = tokio::time::timeout(Duration::from_secs(120), connection).await;
+    assert!(sent.is_ok(), "the node keeps the connection open");
+
+    node.logged("too many tiny frames").await;
+}
+
+#[tokio::test]
 async fn misconfigured_nodes_exit_with_78() {
     let mut cluster = Cluster::start().await;
     let seeds = cluster.nodes.iter().map(|n| n.mesh.clone()).collect::<Vec<_>>().join(",");

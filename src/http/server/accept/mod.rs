@@ -13,7 +13,9 @@
 mod admission;
 mod http2;
 
+use std::error::Error;
 use std::io;
+use std::iter::successors;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
 use std::sync::Arc;
@@ -33,6 +35,7 @@ use hyper::rt::Executor;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
+use parking_lot::Mutex;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::Instant;
 use tokio_util::either::Either;
@@ -66,7 +69,7 @@ const UNSENT_BYTES_MAX: u32 = 32 * 1024;
 const PING_INTERVAL: Duration = Duration::from_secs(20);
 /// The pause after a failed accept, which usually means that we are out of file descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
-/// Minimum time between two warnings about failed accepts.
+/// Minimum time between two warnings of the same kind.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of connections to accept just before the listener closes. This covers the
 /// kernel's backlog, plus some that arrive in the meantime.
@@ -145,6 +148,23 @@ struct Server<H> {
     allows_plaintext: bool,
     plaintext_requests: Counter,
     aborted_connections: Counter,
+    frame_warnings: WarningThrottle,
+}
+
+/// Keeps a recurring problem from flooding the log.
+#[derive(Default)]
+struct WarningThrottle(Mutex<Option<Instant>>);
+
+impl WarningThrottle {
+    /// Returns true at most once per [`WARNING_INTERVAL`].
+    fn is_due(&self) -> bool {
+        let mut last_warning = self.0.lock();
+        let is_due = last_warning.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL);
+        if is_due {
+            *last_warning = Some(Instant::now());
+        }
+        is_due
+    }
 }
 
 impl<H: Handler> Server<H> {
@@ -178,12 +198,13 @@ impl<H: Handler> Server<H> {
             allows_plaintext: options.allows_plain,
             plaintext_requests: metrics::counter(WITHOUT_TLS, &[]),
             aborted_connections,
+            frame_warnings: WarningThrottle::default(),
         }
     }
 
     async fn accept(self: &Arc<Self>, listener: &TcpListener, stop: impl Future<Output = ()>) {
         let mut stop = pin!(stop);
-        let mut last_warning: Option<Instant> = None;
+        let warnings = WarningThrottle::default();
         loop {
             tokio::select! {
                 biased;
@@ -191,9 +212,8 @@ impl<H: Handler> Server<H> {
                 accepted = listener.accept() => match accepted {
                     Ok((stream, peer)) => self.spawn_connection(stream, peer),
                     Err(error) => {
-                        if last_warning.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
+                        if warnings.is_due() {
                             tracing::warn!(%error, "cannot accept a connection");
-                            last_warning = Some(Instant::now());
                         }
                         tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                     }
@@ -289,6 +309,13 @@ impl<H: Handler> Server<H> {
         if let Err(error) = result {
             if is_timeout(&*error) {
                 self.aborted_connections.increment(1);
+            }
+            if has_too_many_frames(&*error) && self.frame_warnings.is_due() {
+                tracing::warn!(
+                    %peer,
+                    "closed an HTTP/2 connection that sent too many tiny frames; the client should \
+                     buffer its upload, or use HTTP/1.1"
+                );
             }
             tracing::debug!(error, "client connection closed with an error");
         }
@@ -407,15 +434,20 @@ fn is_on_this_machine(peer: IpAddr, local: IpAddr) -> bool {
 }
 
 /// Whether a connection error was caused by one of our timeouts.
-fn is_timeout(error: &(dyn std::error::Error + 'static)) -> bool {
-    let mut cause = Some(error);
-    while let Some(error) = cause {
-        if error.downcast_ref::<io::Error>().is_some_and(|e| e.kind() == io::ErrorKind::TimedOut) {
-            return true;
-        }
-        cause = error.source();
-    }
-    false
+fn is_timeout(error: &(dyn Error + 'static)) -> bool {
+    find_causes::<io::Error>(error).any(|cause| cause.kind() == io::ErrorKind::TimedOut)
+}
+
+/// Whether h2 gave up on a backlog of small data frames. It allows for their overhead only up to
+/// half of the connection window, so preventing this would take a much larger one.
+fn has_too_many_frames(error: &(dyn Error + 'static)) -> bool {
+    find_causes::<h2::Error>(error).any(|cause| cause.to_string().contains("too_many_data_frames"))
+}
+
+fn find_causes<'a, E: Error + 'static>(
+    error: &'a (dyn Error + 'static),
+) -> impl Iterator<Item = &'a E> {
+    successors(Some(error), |&error| error.source()).filter_map(|error| error.downcast_ref())
 }
 
 fn connection_builder(tasks: ConnectionTasks, options: &Options) -> Builder<ConnectionTasks> {

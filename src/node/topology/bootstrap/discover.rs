@@ -89,6 +89,13 @@ impl Bootstrap {
             Ok(PeerReply::Announced { heard, .. }) => discovery.on_reply(address, heard, now)?,
             Ok(PeerReply::Topology { .. }) => discovery.on_reply(address, Vec::new(), now)?,
             Ok(_) => discovery.on_failure(address, "sent an unexpected reply".to_owned()),
+            // This is how a server that speaks HTTP, but not gRPC, appears to the mesh.
+            Err(error @ PeerError::Lost) => {
+                discovery.on_failure(
+                    address,
+                    format!("{error} (SEEDS takes mesh ports, not REST ports)"),
+                );
+            }
             Err(error) => {
                 if matches!(error, PeerError::Refused(_)) {
                     discovery.on_existing_cluster(address, now);
