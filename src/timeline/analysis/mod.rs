@@ -129,10 +129,13 @@ impl<'a> Narrator<'a> {
 }
 
 fn deadline_clause(deadline_ms: u64, now_ms: u64) -> String {
-    match deadline_ms.checked_sub(now_ms) {
-        Some(left_ms) => format!("; it expires in {:.1}s", left_ms as f64 / 1000.0),
-        None => "; its deadline has passed".to_owned(),
-    }
+    let Some(left_ms) = deadline_ms.checked_sub(now_ms) else {
+        return "; its deadline has passed".to_owned();
+    };
+
+    // Lesson files match the seconds, so those stay even where they round to zero.
+    let clause = format!("; it expires in {:.1}s", left_ms as f64 / 1000.0);
+    if left_ms < 100 { format!("{clause} ({left_ms} ms)") } else { clause }
 }
 
 fn gap_text(node: NodeNum, reason: GapReason) -> String {

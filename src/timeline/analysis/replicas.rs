@@ -15,6 +15,12 @@ struct SentMessage<'a> {
     is_confirmation: bool,
 }
 
+impl SentMessage<'_> {
+    fn describe_proposal(&self) -> String {
+        self.subject.proposed.as_ref().map_or("no value".into(), names::describe_content)
+    }
+}
+
 impl<'a> Narrator<'a> {
     fn sent_message_at(&self, index: usize) -> Option<SentMessage<'a>> {
         let Observation::Sent { to, kind, subject } = self.observations[index].observation else {
@@ -66,11 +72,7 @@ impl<'a> Narrator<'a> {
             }
             SubjectId::Accept(ballot) => {
                 let ballot = self.names.ballot_rank(ballot);
-                let value = message
-                    .subject
-                    .proposed
-                    .as_ref()
-                    .map_or("no value".into(), names::describe_content);
+                let value = message.describe_proposal();
                 (format!("accept {ballot}"), format!("accept (ballot {ballot}, {value})"))
             }
             SubjectId::Forward(_) => ("forward".into(), "the conditional write".into()),
@@ -175,7 +177,8 @@ impl<'a> Narrator<'a> {
             }
             (_, SubjectId::Accept(ballot)) => {
                 let ballot = names.ballot_rank(ballot);
-                (format!("A{ballot}"), format!("accepts ballot {ballot}"))
+                let value = message.describe_proposal();
+                (format!("A{ballot}"), format!("accepts ballot {ballot} with {value}"))
             }
             (_, SubjectId::Hint(target, _)) => {
                 unlabeled(format!("already has a hint for {target}"))

@@ -135,6 +135,26 @@ fn read_of_expired_value_is_an_expiry_rather_than_a_repair() {
 }
 
 #[test]
+fn short_lifetime_is_also_given_in_milliseconds() {
+    let mut script = Script::default();
+    script.store(RecordExcerpt { expires_at_ms: Some(31), ..lease(1) });
+
+    let stored = script.events(EventKind::Stored);
+    assert_eq!(stored[0].text, "n2 stores locked (v1); it expires in 0.0s (30 ms)");
+}
+
+#[test]
+fn acceptance_names_its_value() {
+    let mut script = Script::default();
+    let id = SubjectId::Accept(a3_types::Ballot::default());
+    let subject = Subject { id, proposed: Some(record(1, "blue")) };
+    script.observe(N1, Observation::Sent { to: N2, kind: MessageKind::Accept, subject });
+    script.observe(N2, Observation::Handled { from: N1, subject: id, reply: Reaction::Done });
+
+    assert_eq!(script.events(EventKind::Received)[0].text, "n2 accepts ballot 1 with blue");
+}
+
+#[test]
 fn takeover_and_late_renewal_name_the_expiry_unless_the_lock_was_released() {
     let renew = |number| lock_if(Precondition::Version(version(number)));
     let mut script = Script::default();
