@@ -22,6 +22,7 @@ use crate::world::World;
 const LIMITS: Limits = Limits { virtual_time: Duration::from_secs(900), stall_secs: 20 };
 /// Many requests time out, and the nodes' background work makes that wait expensive to simulate.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(400);
+const HURRIED_REQUEST_TIMEOUT: Duration = Duration::from_millis(40);
 /// How long tombstones and expendable hints are kept in a world that waits for repair.
 const SHORT_RETENTION: Duration = Duration::from_secs(4);
 
@@ -75,10 +76,10 @@ pub(super) fn try_plan(plan: Plan) -> Option<Counterexample> {
 }
 
 fn settings_for(plan: &Plan) -> Settings {
-    let Cluster { nodes, rf, is_thorough } = plan.cluster;
+    let Cluster { nodes, rf, is_thorough, is_hurried } = plan.cluster;
     let mut settings = Settings {
         sql: is_thorough,
-        request_timeout: REQUEST_TIMEOUT,
+        request_timeout: if is_hurried { HURRIED_REQUEST_TIMEOUT } else { REQUEST_TIMEOUT },
         ..Settings::ordinary(nodes, rf)
     };
 
@@ -119,7 +120,9 @@ async fn execute_and_check(world: &World, plan: &Plan, evidence: &Evidence) -> V
     if plan.waits_for_repair() {
         values::final_read_sees_last_write(&history)?;
     }
-    undisturbed_requests_succeed(plan, &history)?;
+    if !plan.cluster.is_hurried {
+        undisturbed_requests_succeed(plan, &history)?;
+    }
     values_do_not_expire_early(world, &history)?;
 
     if let Err(violation) = check_disks(world, plan, &history).await {
@@ -180,7 +183,7 @@ fn undisturbed_requests_succeed(plan: &Plan, history: &[Operation]) -> Verdict {
             Fault::Clock { .. } => true,
             Fault::Cut(..) if operation.request.level.counts_fallbacks() => true,
             Fault::Cut(..) => plan.cluster.rf >= 3 && operation.request.level != Level::All,
-            Fault::Message(..) | Fault::Crash { .. } => false,
+            Fault::Message(..) | Fault::Crash { .. } | Fault::DiskFull(_) => false,
         };
         let has_failed = operation.failure().is_some() && operation.failed_on().is_none();
         if has_failed && round.faults.iter().all(is_tolerable) {

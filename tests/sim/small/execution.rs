@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use a3_protocol::faults::FaultDescription;
 use a3_timeline::recording::{ActiveFault, MemoryRecording, Moment};
-use a3_types::{Key, Level, NodeNum, TokenSeed};
+use a3_types::{DiskFault, Key, Level, NodeNum, TokenSeed};
 use futures_util::future::{join, join_all};
 use tokio::time::sleep;
 
@@ -130,11 +130,12 @@ impl Execution<'_> {
 
     // -------------------------------------------------------------------------------------- faults
 
-    /// Replaces the faults of the network and the clocks.
+    /// Replaces the faults of the network, the clocks and the disks.
     fn set_faults(&self, faults: &[Fault]) {
         self.show_healing(|fault| !faults.contains(fault));
         for machine in &self.world.machines {
             machine.clock.correct();
+            machine.disk.set_full(false);
         }
 
         let mut script = NetworkScript::default();
@@ -153,6 +154,12 @@ impl Execution<'_> {
                     let direction = if offset_ms < 0 { "behind" } else { "ahead" };
                     let text =
                         format!("{node}'s clock is {} s {direction}", offset_ms.abs() / 1_000);
+                    self.show(fault, ActiveFault { node, label, text });
+                }
+                Fault::DiskFull(node) => {
+                    self.machine(node).disk.set_full(true);
+                    let label = FaultDescription::Disk(node, DiskFault::Full).to_string();
+                    let text = format!("{node}'s disk is full");
                     self.show(fault, ActiveFault { node, label, text });
                 }
                 Fault::Crash { .. } => {}

@@ -83,7 +83,7 @@ fn describe_search(seeds: Range<u64>) -> String {
     }
     if !fixed.is_empty() {
         text +=
-            &format!("{:>8} with fixed plans for hints, anti-entropy and purges\n", fixed.len());
+            &format!("{:>8} with fixed plans for repair, purges and failed writes\n", fixed.len());
     }
 
     let further = seeds.end..seeds.end.saturating_add(10 * worlds_per_pass());

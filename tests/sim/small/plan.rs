@@ -27,7 +27,12 @@ pub(super) struct Cluster {
     pub(super) rf: u8,
     /// Whether the nodes run on SQLite, and must converge after the last round. Both are slow.
     pub(super) is_thorough: bool,
+    /// Whether the timeout is so short that it can end a request in any of its phases.
+    pub(super) is_hurried: bool,
 }
+
+pub(super) const THREE_REPLICAS: Cluster =
+    Cluster { nodes: 3, rf: 3, is_thorough: false, is_hurried: false };
 
 /// Concurrent requests, and the faults that are in effect until all of them have finished.
 #[derive(Clone, Debug, PartialEq)]
@@ -69,6 +74,7 @@ pub(super) enum Fault {
     /// Every such message is lost or delayed.
     Message(Message, MessageFate),
     Cut(NodeNum, NodeNum),
+    DiskFull(NodeNum),
     Clock {
         node: NodeNum,
         offset_ms: i64,

@@ -3,7 +3,7 @@
 use a3_types::{Level, NodeNum};
 
 use super::counterexample::try_plan;
-use super::plan::{Cluster, Fault, Plan, PlannedRequest, Round, Verb};
+use super::plan::{Fault, Plan, PlannedRequest, Round, THREE_REPLICAS, Verb};
 use super::{report, shrink};
 
 /// The workloads cut at most one link, and the availability check relies on that. Cutting two
@@ -17,7 +17,7 @@ pub(crate) fn shrink_and_report_an_isolated_node() {
     let cuts = vec![Fault::Cut(n1, n2), Fault::Cut(n1, n3)];
     let irrelevant = Fault::Clock { node: n2, offset_ms: 5_000 };
     let plan = Plan {
-        cluster: Cluster { nodes: 3, rf: 3, is_thorough: false },
+        cluster: THREE_REPLICAS,
         rounds: vec![
             round(Verb::Put, vec![irrelevant]),
             round(Verb::Get, vec![cuts[0], irrelevant, cuts[1]]),

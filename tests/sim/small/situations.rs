@@ -1,17 +1,17 @@
-//! Fixed plans for hints, anti-entropy and tombstones.
+//! Fixed plans for hints, anti-entropy, tombstones and failed writes.
 //!
 //! The repair mechanisms cover for each other, so a random plan rarely depends on any one of them.
-//! Each situation here leaves only one that can save the key. It ends with a long wait and a read
+//! Most situations here leave only one that can save the key. They end with a long wait and a read
 //! at `one`, which shows what a single replica holds without triggering read repair.
 
 use std::time::Duration;
 
 use a3_protocol::faults::MessageFate::{Late, Lost};
-use a3_types::Level::{self, One, Quorum};
+use a3_types::Level::{self, All, One, Quorum};
 use a3_types::NodeNum;
 
-use super::plan::Verb::{self, Delete, Get, Put};
-use super::plan::{Cluster, Fault, Plan, PlannedRequest, REPAIR_MS, Round};
+use super::plan::Verb::{self, Delete, Get, Put, PutIfAbsent, PutOnce};
+use super::plan::{Cluster, Fault, Plan, PlannedRequest, REPAIR_MS, Round, THREE_REPLICAS};
 use super::workloads::message;
 use crate::network::script::{Message, Topic};
 
@@ -27,7 +27,7 @@ const PURGE_MS: u64 = 20_000;
 /// Long enough for a node to drop its old hints, which it does once a minute.
 const HINT_EXPIRY_MS: u64 = 65_000;
 
-pub(super) const SITUATIONS: [fn() -> Plan; 14] = [
+pub(super) const SITUATIONS: [fn() -> Plan; 17] = [
     // The lower-numbered node starts a comparison, so n3 is sent the record and n1 fetches it.
     || replica_misses_overwrite(N3, Put),
     || replica_misses_overwrite(N1, Put),
@@ -41,8 +41,11 @@ pub(super) const SITUATIONS: [fn() -> Plan; 14] = [
     || replica_misses_overwrite(N3, Delete),
     write_arrives_after_purge,
     replica_is_away_past_grace_period,
-    key_is_recreated_after_purge,
+    || key_is_recreated_after_purge(Put),
+    || key_is_recreated_after_purge(PutIfAbsent),
     hint_moves_during_reads,
+    || coordinator_hears_nothing(PutOnce, None),
+    || coordinator_hears_nothing(Put, Some(Fault::DiskFull(N2))),
 ];
 
 // ------------------------------------------------------------------------------------ anti-entropy
@@ -146,23 +149,43 @@ fn replica_is_away_past_grace_period() -> Plan {
     ])
 }
 
-fn key_is_recreated_after_purge() -> Plan {
+fn key_is_recreated_after_purge(verb: Verb) -> Plan {
     three_replicas([
         request(Put, Quorum, N2),
         request(Delete, Quorum, N2),
-        request(Put, Quorum, N2).after(PURGE_MS),
+        request(verb, Quorum, N2).after(PURGE_MS),
         late_read(N3),
+    ])
+}
+
+// ----------------------------------------------------------------------------------- failed writes
+
+/// The write is stored, but every reply is lost, so its outcome must be reported as unknown.
+/// `own_fault` can keep the coordinator from storing the write itself.
+fn coordinator_hears_nothing(verb: Verb, own_fault: Option<Fault>) -> Plan {
+    let mut faults = Vec::from_iter(own_fault);
+    for topic in [Topic::Read, Topic::Write, Topic::Prepare, Topic::Forward] {
+        for peer in [N1, N3] {
+            let reply = Message { is_reply: true, ..message(peer, N2, topic) };
+            faults.push(Fault::Message(reply, Lost));
+        }
+    }
+
+    three_replicas([
+        request(Put, Quorum, N2),
+        request(verb, All, N2).during(faults),
+        request(Get, Quorum, N1),
     ])
 }
 
 // --------------------------------------------------------------------------------- building blocks
 
 fn three_replicas(rounds: impl Into<Vec<Round>>) -> Plan {
-    Plan { cluster: Cluster { nodes: 3, rf: 3, is_thorough: false }, rounds: rounds.into() }
+    Plan { cluster: THREE_REPLICAS, rounds: rounds.into() }
 }
 
 fn two_replicas_and_fallback(rounds: impl Into<Vec<Round>>) -> Plan {
-    Plan { cluster: Cluster { nodes: 3, rf: 2, is_thorough: false }, rounds: rounds.into() }
+    Plan { cluster: Cluster { rf: 2, ..THREE_REPLICAS }, rounds: rounds.into() }
 }
 
 fn request(verb: Verb, level: Level, node: NodeNum) -> Round {

@@ -9,7 +9,7 @@ use a3_types::Level::{self, All, Linearizable, One, Quorum};
 use a3_types::NodeNum;
 
 use super::plan::Verb::{self, *};
-use super::plan::{Cluster, Fault, Plan, PlannedRequest, Round};
+use super::plan::{Cluster, Fault, Plan, PlannedRequest, Round, THREE_REPLICAS};
 use crate::network::script::{Message, Topic};
 use crate::network::socket::Socket;
 use crate::runtime::SimRng;
@@ -24,10 +24,8 @@ pub(super) struct Workload {
     levels: &'static [Level],
 }
 
-const THREE_REPLICAS: Cluster = Cluster { nodes: 3, rf: 3, is_thorough: false };
-
 /// The workloads, simplest first. Higher seeds go through the list again.
-pub(super) const WORKLOADS: [Workload; 9] = [
+pub(super) const WORKLOADS: [Workload; 10] = [
     Workload {
         name: "reads and writes at quorum",
         worlds: 160,
@@ -105,9 +103,17 @@ pub(super) const WORKLOADS: [Workload; 9] = [
         name: "a check of the disks after recovery, on SQLite (two replicas)",
         worlds: 10,
         requests: 6,
-        cluster: Cluster { nodes: 3, rf: 2, is_thorough: true },
+        cluster: Cluster { rf: 2, is_thorough: true, ..THREE_REPLICAS },
         verbs: &[Get, Put, Put, Delete, PutIfUnchanged],
         levels: &[One, Quorum, Quorum],
+    },
+    Workload {
+        name: "conditional writes that run out of time",
+        worlds: 100,
+        requests: 12,
+        cluster: Cluster { is_hurried: true, ..THREE_REPLICAS },
+        verbs: &[Get, PutIfUnchanged, PutIfPresent, PutOnce],
+        levels: &[Linearizable],
     },
 ];
 

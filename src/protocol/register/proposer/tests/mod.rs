@@ -477,6 +477,19 @@ fn verdict_at_the_deadline_depends_on_what_was_sent() {
 }
 
 #[test]
+fn preemption_is_no_conflict_once_a_replica_has_accepted_the_value() {
+    let mut replicas = Replicas::new(3);
+    let mut mine = machine(1, create());
+    outcomes(&mut replicas, &mut mine, &[(10, [ALL, &[1], ALL])]);
+
+    // The rival neither hears from n1 nor gets as far as its own accept.
+    outcomes(&mut replicas, &mut machine(2, create()), &[(20, [&[2, 3], &[], &[]])]);
+    assert_eq!(outcomes(&mut replicas, &mut mine, &[(11, EVERYWHERE)]), ["back off above 20"]);
+
+    assert_eq!(outcome(&ProposerStep::Done(mine.give_up())), "unknown");
+}
+
+#[test]
 fn no_request_is_sent_without_a_reachable_majority() {
     let mut mine = machine(1, create());
     let step = mine.prepare(b(5), b(5), &|node| {
