@@ -68,7 +68,7 @@ services:
       - prometheus:/prometheus
 
   grafana:
-    image: grafana/grafana:12.1.1
+    image: grafana/grafana:12.4.10
     restart: unless-stopped
     ports: ["127.0.0.1:3000:3000"]
     environment:
