@@ -1,11 +1,14 @@
 """Uses backups to recover from mistakes and data loss while clients keep using the cluster."""
 
 import argparse
+import contextlib
+import http.server
 import json
 import os
 import pathlib
 import shutil
 import subprocess
+import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -91,6 +94,54 @@ def test_prefix(cluster: Cluster) -> None:
 
 
 @pytest.mark.gate
+@contextlib.contextmanager
+def losing_first_import(node: Node, lost: list[bytes]) -> Iterator[str]:
+    """Yields the address of a proxy that passes the first import on, but answers it with 503."""
+
+    class Proxy(http.server.BaseHTTPRequestHandler):
+        def read_chunks(self) -> Iterator[bytes]:
+            while length := int(self.rfile.readline(), 16):
+                yield self.rfile.read(length)
+                self.rfile.readline()
+            self.rfile.readline()
+
+        def forward(self) -> None:
+            is_chunked = "Transfer-Encoding" in self.headers
+            request = b"".join(self.read_chunks()) if is_chunked else self.rfile.read(int(self.headers["Content-Length"] or 0))
+            answer = node.ask(self.command, self.path, request or None)
+            status, body = answer.status, answer.body
+            if self.path.startswith("/import") and not lost:
+                lost.append(body)
+                status, body = 503, b'{"code": "unavailable", "outcome": "unknown"}'
+
+            self.send_response(status)
+            self.send_header("Content-Length", str(len(body)))
+            self.end_headers()
+            self.wfile.write(body)
+
+        do_GET = do_POST = forward
+
+    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Proxy) as proxy:
+        threading.Thread(target=proxy.serve_forever, daemon=True).start()
+        yield f"127.0.0.1:{proxy.server_port}"
+
+
+@pytest.mark.parametrize("mode", ["--missing", "--overwrite"], ids=["missing", "overwrite"])
+def test_retried_part(cluster: Cluster, mode: str) -> None:
+    """A restore counts the keys that it stored before it had to retry, and no others."""
+    node = cluster.nodes[0]
+    assert all(node.put(key, b"old").ok for key in ("gone/1", "gone/2", "kept"))
+    back_up()
+    assert node.delete("gone/1").ok and node.delete("gone/2").ok
+
+    lost: list[bytes] = []
+    with losing_first_import(node, lost) as address:
+        result = json.loads(a3("restore", "backups", mode, "--yes", "--host", address, "-o", "json"))
+
+    assert json.loads(lost[0])["stored"] == 2
+    assert result["stored"] == 2, result
+
+
 def test_damage(cluster: Cluster) -> None:
     """A damaged backup is detected before any key is written, and before an older backup is deleted."""
     node = cluster.nodes[0]
