@@ -313,8 +313,8 @@ impl<H: Handler> Server<H> {
             if has_too_many_frames(&*error) && self.frame_warnings.is_due() {
                 tracing::warn!(
                     %peer,
-                    "closed an HTTP/2 connection that sent too many tiny frames; the client should \
-                     buffer its upload, or use HTTP/1.1"
+                    "closed an HTTP/2 connection that sent too many tiny frames; an upload should \
+                     use a buffer, or HTTP/1.1"
                 );
             }
             tracing::debug!(error, "client connection closed with an error");
@@ -438,10 +438,11 @@ fn is_timeout(error: &(dyn Error + 'static)) -> bool {
     find_causes::<io::Error>(error).any(|cause| cause.kind() == io::ErrorKind::TimedOut)
 }
 
-/// Whether h2 gave up on a backlog of small data frames. It allows for their overhead only up to
-/// half of the connection window, so preventing this would take a much larger one.
+/// Whether h2 gave up on a flood of frames, usually the backlog of an unbuffered upload. It allows
+/// for their overhead only up to half of the connection window, which is too costly to enlarge.
 fn has_too_many_frames(error: &(dyn Error + 'static)) -> bool {
-    find_causes::<h2::Error>(error).any(|cause| cause.to_string().contains("too_many_data_frames"))
+    find_causes::<h2::Error>(error)
+        .any(|cause| cause.is_library() && cause.reason() == Some(h2::Reason::ENHANCE_YOUR_CALM))
 }
 
 fn find_causes<'a, E: Error + 'static>(
