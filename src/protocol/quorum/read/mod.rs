@@ -71,6 +71,8 @@ pub struct ReadMachine {
     purged_up_to: Version,
     /// Home replicas that were last asked before a fallback replied.
     asked_too_early: Vec<NodeNum>,
+    /// Early replies whose nodes have been asked again.
+    discarded_replies: Vec<(NodeNum, Option<RecordSummary>)>,
     /// Requests to home replicas that count as pending, but wait for a fallback's reply.
     postponed_requests: Vec<ReadToSend>,
 }
@@ -89,6 +91,7 @@ impl ReadMachine {
             wants_all_copies,
             purged_up_to: Version::default(),
             asked_too_early: Vec::new(),
+            discarded_replies: Vec::new(),
             postponed_requests: Vec::new(),
         }
     }
@@ -386,6 +389,11 @@ impl ReadMachine {
         &mut self,
         reachability: ReachabilityFn<'_>,
     ) -> SmallVec<[ReadToSend; 4]> {
+        if let Some(finished) = self.finished_by_discarded_replies() {
+            *self = finished;
+            return SmallVec::new();
+        }
+
         let mut requests = self.ask_again();
         requests.extend(self.query_more_replicas(reachability));
         let mut requests = self.fallbacks_first(requests);

@@ -13,7 +13,7 @@ use a3_types::{Level, NodeNum, ReadPart};
 use smallvec::SmallVec;
 
 use super::{ReadMachine, ReadToSend};
-use crate::quorum::Reply;
+use crate::quorum::{QuorumState, Reply};
 
 impl ReadMachine {
     /// Whether this home replica will be asked once the fallbacks have replied or timed out.
@@ -49,10 +49,29 @@ impl ReadMachine {
             idle_nodes.map(|to| ReadToSend { to, part: ReadPart::Version, hints: false }).collect();
 
         for request in &requests {
+            if let Some(Reply::Given(seen)) = self.replies.get(request.to) {
+                self.discarded_replies.push((request.to, *seen));
+            }
             self.replies.set(request.to, Reply::Pending);
             self.asked_too_early.retain(|node| *node != request.to);
         }
         requests
+    }
+
+    /// Returns the finished read if the discarded replies complete a strict quorum, in which the
+    /// order does not matter. This happens when all home replicas were merely slow.
+    pub(super) fn finished_by_discarded_replies(&self) -> Option<Self> {
+        if self.discarded_replies.is_empty() {
+            return None;
+        }
+
+        let mut read = self.clone();
+        for (node, seen) in &self.discarded_replies {
+            if !matches!(read.replies.get(*node), Some(Reply::Given(_))) {
+                read.replies.set(*node, Reply::Given(*seen));
+            }
+        }
+        (read.is_strict() && read.state() == QuorumState::Met).then_some(read)
     }
 
     /// Holds back the requests to home replicas while a fallback's reply is expected, because they

@@ -498,3 +498,21 @@ fn home_replica_is_asked_again_after_a_fallback() {
     assert_eq!(machine.state(), QuorumState::Met);
     assert_eq!(machine.record().map(|record| record.version), stored);
 }
+
+#[test]
+fn late_replies_of_both_home_replicas_finish_the_read() {
+    let stored = Some(version(5, 1));
+    let mut machine = machine(&[1, 2], &[3], Level::Quorum);
+    machine.start(&ClusterHealthView::new(n(3)), &all_up);
+    machine.on_replica_timeout(&nodes(&[1, 2]), &all_up);
+    machine.on_reply(n(3), record_reply(None), &all_up);
+
+    assert_eq!(
+        machine.on_reply(n(1), record_reply(stored), &all_up).as_slice(),
+        [version_request(1)]
+    );
+    assert_eq!(machine.on_reply(n(2), version_reply(stored), &all_up).as_slice(), []);
+
+    assert_eq!(machine.state(), QuorumState::Met);
+    assert!(machine.is_strict());
+}
