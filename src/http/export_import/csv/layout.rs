@@ -39,7 +39,6 @@ pub(in crate::http::export_import) const HEADER_BYTES_MAX: usize = 1024 * 1024;
 const COLUMN_ERRORS_MAX: usize = 10;
 /// A quote that is still open after this many bytes is taken for a stray one in a title.
 const WRAPPED_HEADER_BYTES_MAX: usize = 16 * 1024;
-/// The error for a body that consists of nothing but an invalid header.
 /// Advice for spreadsheets that have a row of group headings above the column names.
 pub(super) const TWO_ROW_HEADER_ADVICE: &str =
     "If the header has two rows, merge them and give each column a unique name";
@@ -232,6 +231,7 @@ fn first_row(text: &[u8], at_eof: bool, separator: u8) -> Option<&[u8]> {
     if at_eof { through_line_at(0) } else { None }
 }
 
+/// Returns the error for a body that seems to consist of nothing but a header.
 pub(in crate::http::export_import) fn single_line_error() -> Problem {
     let detail = "the body is a single line; `curl -d` strips newlines, so send the file with \
         --data-binary or -T";
