@@ -102,6 +102,9 @@ async function batch(transport, operations, sendOptions) {
   return results;
 }
 
+/** @param {any} record The record in a batch's result, if there is one. */
+const valueBytes = (record) => record?.value?.length ?? (record?.value_base64?.length ?? 0) * 0.75;
+
 /** Estimates how many values fit into a response. Replicas also send those that do not fit. */
 class ReadBatchSize {
   keys = Infinity;
@@ -113,13 +116,12 @@ class ReadBatchSize {
   /** @param {any[]} records The records that fitted into a full response. */
   shrinkTo(records) {
     this.keys = records.length;
-    const sizes = records.map((record) => rest.entryOfItem(record)?.value.length ?? 0);
-    this.#capacity = sizes.reduce((sum, size) => sum + size, 0);
+    this.#capacity = records.reduce((sum, record) => sum + valueBytes(record), 0);
     this.#sampledValues = this.#sampledBytes = 0;
   }
 
   /**
-   * Grows again if the values have become smaller.
+   * Grows again if the values have become smaller, by one key per value, as they may grow back.
    * @param {number} bytes The size of a value that was read.
    */
   sample(bytes) {
@@ -129,7 +131,8 @@ class ReadBatchSize {
     if (this.#sampledValues < VALUES_PER_BATCH_MIN) return;
 
     const averageBytes = Math.max(this.#sampledBytes / this.#sampledValues, 1);
-    this.keys = Math.max(this.keys, Math.floor(this.#capacity / averageBytes));
+    const fitting = Math.floor(this.#capacity / averageBytes);
+    if (fitting > this.keys) this.keys = Math.min(fitting, this.keys + this.#sampledValues);
     this.#sampledValues = this.#sampledBytes = 0;
   }
 }
@@ -162,6 +165,7 @@ async function* readMany(transport, keys, consistency, sendOptions) {
     }
 
     if (replies.some(didNotFit)) batchSize.shrinkTo(replies.flatMap(({ record }) => record ?? []));
+    else for (const { record } of replies) batchSize.sample(valueBytes(record));
   }
 
   for (const [index, key] of keys.entries()) {
@@ -169,9 +173,12 @@ async function* readMany(transport, keys, consistency, sendOptions) {
 
     const result = results.get(index);
     results.delete(index);
-    const state = result
-      ? stateOf(key, result)
-      : await readOne(transport, key, consistency, sendOptions);
+    if (result) {
+      yield stateOf(key, result);
+      continue;
+    }
+
+    const state = await readOne(transport, key, consistency, sendOptions);
     batchSize.sample(state.entry?.value.length ?? 0);
     yield state;
   }

@@ -9,18 +9,19 @@ const VERSION = "0000000000000001-1-0";
 const LARGE_BYTES = 10_000;
 const valueOf = (key) => (key.startsWith("large") ? "x".repeat(LARGE_BYTES) : key);
 
-/** Starts a node whose batches have room for `fitting` large values. It logs each request. */
+/** Starts a node whose batches have room for `fitting` large values. It logs the keys of each request. */
 function fakeNode(t, fitting, requests) {
   return serve(t, async (request, response) => {
     const { pathname } = new URL(request.url, "http://node");
-    requests.push(pathname);
     if (pathname !== "/batch") {
+      requests.push([pathname.slice("/kv/".length)]);
       response.writeHead(200, { "A3-Version": VERSION });
       return response.end(valueOf(pathname.slice("/kv/".length)));
     }
 
     let body = "";
     for await (const chunk of request) body += chunk;
+    requests.push(JSON.parse(body).ops.map(({ key }) => key));
     let room = fitting * LARGE_BYTES;
     const results = JSON.parse(body).ops.map(({ key }) => {
       room -= valueOf(key).length;
@@ -31,7 +32,7 @@ function fakeNode(t, fitting, requests) {
   });
 }
 
-for (const [fitting, requestsMax] of [[0.5, 140], [10, 110], [40, 5]]) {
+for (const [fitting, requestsMax] of [[0.5, 145], [10, 115], [40, 10]]) {
   test(`small values are batched again if a batch has room for ${fitting} large ones`, async (t) => {
     const requests = [];
     const store = connect(await fakeNode(t, fitting, requests), { timeout: 30 });
@@ -44,3 +45,16 @@ for (const [fitting, requestsMax] of [[0.5, 140], [10, 110], [40, 5]]) {
     assert.ok(requests.length <= requestsMax, `${requests.length} requests`);
   });
 }
+
+test("runs of small values do not make the replicas load the large ones again and again", async (t) => {
+  const requests = [];
+  const store = connect(await fakeNode(t, 10, requests), { timeout: 30 });
+  t.after(() => store.close());
+  const blocks = numbered("-", 8).map((block) => [numbered(`small${block}-`, 64), numbered(`large${block}-`, 60)]);
+
+  await store.getMany(blocks.flat(2));
+
+  // The first batch asks for all 480, and each is then loaded at most twice more.
+  const loads = requests.flat().filter((key) => key.startsWith("large")).length;
+  assert.ok(loads <= 3 * 480, `${loads} loads`);
+});
