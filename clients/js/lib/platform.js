@@ -71,24 +71,28 @@ const getEnv = (name) => process.env[name] || undefined;
 function overrideEnv(variables) {
   // Jest gives each test file a copy of `process.env`, but child processes inherit the real one.
   const realProcess = runInThisContext("globalThis.process") ?? process;
-  const restorers = [realProcess.env, process.env].map((env) => overrideIn(env, variables));
+  const restorers = [realProcess, process].map((owner) => overrideIn(owner, variables));
 
   // The two are usually the same object, so the order matters.
   return () => [...restorers].reverse().forEach((restore) => restore());
 }
 
 /**
- * @param {NodeJS.ProcessEnv} env
+ * @param {NodeJS.Process} owner
  * @param {Record<string, string>} variables
  */
-function overrideIn(env, variables) {
-  const original = new Map(Object.keys(variables).map((name) => [name, env[name]]));
-  Object.assign(env, variables);
+function overrideIn(owner, variables) {
+  const overridden = owner.env;
+  const original = new Map(Object.keys(variables).map((name) => [name, overridden[name]]));
+  Object.assign(overridden, variables);
 
   return () => {
-    for (const [name, value] of original) {
-      if (value === undefined) delete env[name];
-      else env[name] = value;
+    // A test may have replaced `process.env` with a copy.
+    for (const env of [overridden, owner.env]) {
+      for (const [name, value] of original) {
+        if (value === undefined) delete env[name];
+        else env[name] = value;
+      }
     }
   };
 }

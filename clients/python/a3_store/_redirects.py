@@ -9,6 +9,7 @@ VARIABLES = ("A3_HOST", "A3_DEV_DIR", "A3_TOKEN", "A3_CA_FILE")
 
 active: tuple["Redirect", ...] = ()
 """One for each running test cluster. The newest one applies."""
+has_been_active = False
 _change = Signal()
 
 
@@ -37,6 +38,7 @@ def next_change() -> Signal:
 
 
 def publish(redirects: tuple[Redirect, ...]) -> None:
-    global active
+    global active, has_been_active
     active = redirects
+    has_been_active = True
     _change.set()

@@ -13,7 +13,7 @@ from ._redirects import VARIABLES, Redirect
 
 
 def redirect_new_workers() -> None:
-    """From now on, each new worker uses the cluster that its parent uses at that time."""
+    """Makes each new worker use the cluster that its parent uses when the worker starts."""
     # multiprocessing has no public hook that runs in every worker. It copies this dictionary into
     # each new Process, which it pickles when the process starts.
     config = vars(multiprocessing.current_process())["_config"]
@@ -24,6 +24,9 @@ class _Inheritance:
     """Pickling takes a snapshot in the parent, and unpickling applies it in the worker."""
 
     def __reduce__(self) -> tuple[Callable[..., object], tuple[object, ...]]:
+        if not _redirects.has_been_active:
+            return tuple, ()  # The workers of other tests need not even import this package.
+
         variables = {name: os.environ[name] for name in VARIABLES if name in os.environ}
         return _inherit, (_redirects.active, variables)
 

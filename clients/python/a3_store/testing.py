@@ -31,6 +31,9 @@ _KEEPALIVE_SCRIPT = (
 _COMMAND_TIMEOUT = 120
 _REPORTED_KEYS_MAX = 5
 
+# A test may create a Process before its cluster, and start it afterward.
+redirect_new_workers()
+
 
 class ClusterError(Exception):
     """The cluster did not start, or a command failed."""
@@ -142,7 +145,7 @@ class Cluster:
         self._commands: list[str] = []
         self._stores: list[a3_store.Store] = []
         self._redirect = Redirect(self.env)
-        redirect_new_workers()
+        redirect_new_workers()  # Again, because a worker replaces its Process after its imports.
 
     def __repr__(self) -> str:
         state = "running" if self._process.poll() is None else "closed"

@@ -25,9 +25,11 @@ def in_worker(function, *arguments):
         return pool.submit(function, *arguments).result()
 """
 PYTHON_TESTS = """
-import os, pytest
+import multiprocessing, os, pytest
 from a3_store.testing import Cluster
 from app import clear, in_worker, name_of_cluster
+
+prepared = multiprocessing.get_context(os.environ["START_METHOD"]).Process(target=clear)
 
 @pytest.fixture
 def cluster(request):
@@ -47,6 +49,12 @@ def test_redirected(cluster, name):
     assert in_worker(clear) == 2
     assert in_worker(name_of_cluster) == name
     assert in_worker(in_worker, name_of_cluster) == name
+
+@pytest.mark.a3_cluster(nodes=1)
+def test_prepared_process(cluster):
+    prepared.start()
+    prepared.join()
+    assert prepared.exitcode == 0
 
 @pytest.mark.a3_cluster(nodes=1)
 def test_own_address(cluster, monkeypatch):
@@ -76,6 +84,7 @@ module.exports = async () => {
       assert.equal(inChild("clear"), "2");
       assert.equal(inChild("name"), name);
 
+      if (name === "second") process.env = { ...process.env }; // A common way to save and restore variables.
       process.env.A3_HOST = process.env.OTHER_HOST;
       assert.equal(inChild("name", { env: process.env }), "other");
     } finally {
@@ -83,6 +92,7 @@ module.exports = async () => {
     }
   }
   assert.equal(inChild("name"), "regular");
+  assert.equal(inChild("name", { env: process.env }), "regular");
 };
 """
 JAVASCRIPT_RUNNERS = {
