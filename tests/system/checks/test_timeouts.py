@@ -183,7 +183,7 @@ def test_lost_replica(fault: str, history: str, tmp_path: pathlib.Path) -> None:
         cluster.start()
         survivor, victim, fallback = cluster.nodes
 
-        calls = {}
+        calls: dict[tuple[str, str, str, str], tuple[Remote, str, str]] = {}
         address_lists = {"one address": [fallback.url], "several": [survivor.url, fallback.url]}
         home_orders = {"proposer": [victim.name, survivor.name], "acceptor": [survivor.name, victim.name]}
         for (kind, call), addresses, role in itertools.product(expected, address_lists, home_orders):
