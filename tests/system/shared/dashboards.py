@@ -19,11 +19,11 @@ with open(os.path.join(ROOT, "compose.yaml")) as compose:
 # configuration.
 SCHEMA = (f"@grafana/schema@{GRAFANA}", "typescript@5.9.3")
 KINDS = {
-    "stat": ("stat/panelcfg/x/StatPanelCfg_types.gen", "Record<string, never>"),
-    "bargauge": ("bargauge/panelcfg/x/BarGaugePanelCfg_types.gen", "Record<string, never>"),
-    "timeseries": ("timeseries/panelcfg/x/TimeSeriesPanelCfg_types.gen", "Timeseries.FieldConfig"),
-    "heatmap": ("heatmap/panelcfg/x/HeatmapPanelCfg_types.gen", "Heatmap.FieldConfig"),
-    "state-timeline": ("statetimeline/panelcfg/x/StateTimelinePanelCfg_types.gen", "StateTimeline.FieldConfig"),
+    "stat": ("stat/panelcfg/x/types.gen", "Record<string, never>"),
+    "bargauge": ("bargauge/panelcfg/x/types.gen", "Record<string, never>"),
+    "timeseries": ("timeseries/panelcfg/x/types.gen", "Timeseries.FieldConfig"),
+    "heatmap": ("heatmap/panelcfg/x/types.gen", "Heatmap.FieldConfig"),
+    "state-timeline": ("statetimeline/panelcfg/x/types.gen", "StateTimeline.FieldConfig"),
 }
 
 
