@@ -203,6 +203,7 @@ fn export_writes_into_special_files_and_keeps_symlinks() {
     let (code, _, stderr) = run(&["import", dir.path().to_str().unwrap(), "--host", &host]);
     assert_eq!(code, 1, "{stderr}");
     assert!(stderr.contains("is a directory"), "{stderr}");
+    assert!(stderr.contains("`a3 restore`"), "{stderr}");
 
     // A damaged export does not replace a good file.
     let good = path("good.ndjson");

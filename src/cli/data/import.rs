@@ -223,7 +223,8 @@ fn open_input(path: Option<&Path>) -> Result<File, CliError> {
     };
 
     if path.is_dir() {
-        return Err(CliError::for_path(path, "is a directory"));
+        let reason = "is a directory; to load a cluster backup, use `a3 restore`";
+        return Err(CliError::for_path(path, reason));
     }
     File::open(path).map_err(|e| CliError::Usage(format!("{}: {e}", path.display())))
 }

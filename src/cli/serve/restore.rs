@@ -49,7 +49,8 @@ impl Restore {
         if self.cluster.needs_cluster_backup() {
             let file = self.file.display();
             return Err(CliError::Usage(format!(
-                "{file} is not a directory; these options need a backup from a3 backup --cluster"
+                "{file} is not a directory; these options need a backup from a3 backup --cluster. \
+                 To load an export, use `a3 import`"
             )));
         }
 
