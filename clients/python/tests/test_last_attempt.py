@@ -6,13 +6,16 @@ import threading
 import time
 
 import pytest
+from both import Connect
 
 from a3_store import StoreError
 
 
 class RefusingNode(http.server.BaseHTTPRequestHandler):
-    def do_PATCH(self):
-        time.sleep(self.server.answer_time)
+    answer_time = 0.0
+
+    def do_PATCH(self) -> None:
+        time.sleep(self.answer_time)
         body = json.dumps({"code": "unavailable", "detail": "too few copies", "outcome": "not_applied"}).encode()
         self.send_response(503)
         self.send_header("Content-Length", str(len(body)))
@@ -21,9 +24,9 @@ class RefusingNode(http.server.BaseHTTPRequestHandler):
 
 
 @pytest.mark.parametrize("answer_time", [0.01, 0.08, 0.18])
-def test_slow_refusals_stay_refusals(answer_time, connect):
+def test_slow_refusals_stay_refusals(answer_time: float, connect: Connect, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(RefusingNode, "answer_time", answer_time)
     with http.server.ThreadingHTTPServer(("127.0.0.1", 0), RefusingNode) as server:
-        server.answer_time = answer_time
         threading.Thread(target=server.serve_forever).start()
         store = connect(f"127.0.0.1:{server.server_port}", timeout=0.6)
 
