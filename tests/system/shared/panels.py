@@ -101,7 +101,9 @@ def shown(client: Client, found: dict[str, Json], view: View) -> dict[tuple[str,
             file.name,
             cwd=npm_with("grafana-data", *LIBRARY),
         )
+
+    results = json.loads(output.splitlines()[-1])  # The library may print a banner first.
     return {
         key: {legend: [(text, colour) for text, colour in states] for legend, states in rows}
-        for key, rows in zip(inputs, json.loads(output), strict=True)
+        for key, rows in zip(inputs, results, strict=True)
     }
