@@ -89,6 +89,26 @@ async fn patience_ends_although_the_nodes_are_alive() {
     assert_eq!(started_at.elapsed(), REQUEST_TIMEOUT + PATIENCE);
 }
 
+#[tokio::test(start_paused = true)]
+async fn patience_does_not_extend_the_time_limit_of_an_import_line() {
+    let cluster = cluster_on_disks(2, 60_000).await;
+    let entry = ImportEntry::New { content: NewContent::value("v"), expires_at_ms: None };
+    let line = ImportLine { number: 1, key: cluster.key.clone(), entry };
+    let options = import::Options {
+        restamp: false,
+        new_writes: WriteMode::Quorum,
+        is_admin: false,
+        attempt: ms(3_000),
+    };
+    let started_at = Instant::now();
+
+    let lines = stream::iter([Ok::<_, ()>(line)]);
+    let result = cluster.node(FALLBACK).import(lines, options, |_, _| {}).await;
+
+    assert!(result.is_err());
+    assert_eq!(started_at.elapsed().as_secs(), import::LINE_TIMEOUT.as_secs());
+}
+
 /// The released client packages abandon an attempt after 1.6 s, or after 3 s with one address.
 #[tokio::test(start_paused = true)]
 async fn increments_give_up_on_a_silent_replica_before_their_clients_do() {

@@ -68,9 +68,11 @@ impl Node {
         // An attempt that expires while a large value is still in transit would send it again.
         let allowance = transfer_time(line.bytes())
             + self.distance_allowance(&line.key, level, line.bytes(), patience);
+        let attempt_deadline =
+            || Deadline { at: Instant::now() + options.attempt + allowance, patience };
 
         // The first attempt gets its full time, so that a longer timeout helps on a very slow link.
-        let mut deadline = Deadline { at: Instant::now() + options.attempt + allowance, patience };
+        let mut deadline = attempt_deadline();
         let give_up_at = Instant::now() + LINE_TIMEOUT + allowance;
         let mut attempts = 0;
         loop {
@@ -93,7 +95,7 @@ impl Node {
 
             sleep(delay).await;
             attempts += 1;
-            deadline.at = (Instant::now() + options.attempt + allowance).min(give_up_at);
+            deadline = attempt_deadline().cut_at(give_up_at);
         }
     }
 
