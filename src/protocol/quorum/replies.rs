@@ -99,9 +99,29 @@ impl<T> Replies<T> {
         &mut self,
         reachability: ReachabilityFn<'_>,
     ) -> SmallVec<[NodeNum; 4]> {
+        self.send_where(|reply| matches!(reply, None | Some(Reply::Failed(_))), reachability)
+    }
+
+    /// Like [`Self::send_to_home_replicas`], but only for the replicas that never got the request
+    /// because they counted as unreachable.
+    pub(super) fn send_to_skipped_replicas(
+        &mut self,
+        reachability: ReachabilityFn<'_>,
+    ) -> SmallVec<[NodeNum; 4]> {
+        let was_skipped = |reply: Option<&Reply<T>>| {
+            matches!(reply, Some(Reply::Failed(ReplyError::Peer(PeerError::Unreachable))))
+        };
+        self.send_where(was_skipped, reachability)
+    }
+
+    fn send_where(
+        &mut self,
+        should_send: impl Fn(Option<&Reply<T>>) -> bool,
+        reachability: ReachabilityFn<'_>,
+    ) -> SmallVec<[NodeNum; 4]> {
         let mut recipients = SmallVec::new();
         for node in self.placement.home_replicas() {
-            if !matches!(self.get(node), None | Some(Reply::Failed(_))) {
+            if !should_send(self.get(node)) {
                 continue;
             }
 

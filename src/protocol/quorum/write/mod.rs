@@ -278,14 +278,19 @@ impl WriteMachine {
         self.send_to_fallbacks(reachability)
     }
 
-    /// Handles home replicas that have timed out, by sending hints for them to fallbacks.
+    /// Handles nodes that have timed out, by sending hints for home replicas to fallbacks. Replicas
+    /// that were skipped at the start are now asked too, because they may be the ones that work.
     pub fn on_replica_timeout(
         &mut self,
         silent: &[NodeNum],
         reachability: ReachabilityFn<'_>,
     ) -> SmallVec<[WriteToSend; 4]> {
         self.home_replies.mark_overdue(|node| silent.contains(&node));
-        self.send_to_fallbacks(reachability)
+
+        let skipped = self.home_replies.send_to_skipped_replicas(reachability);
+        let mut requests = self.send_to_fallbacks(reachability);
+        requests.extend(skipped.into_iter().map(|to| WriteToSend::Write { to }));
+        requests
     }
 
     /// Returns the outcome so far. The driver calls this after every event.

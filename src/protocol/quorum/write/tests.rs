@@ -7,7 +7,7 @@ use a3_types::{Hlc, Level, NodeNum, PeerError, Refusal, ReplicaReply, ReplicaRes
 use proptest::prelude::*;
 
 use crate::quorum::testing::*;
-use crate::quorum::{Reachability, WriteMachine, WriteState, WriteToSend};
+use crate::quorum::{Reachability, ReachabilityFn, WriteMachine, WriteState, WriteToSend};
 
 fn write(to: u16) -> WriteToSend {
     WriteToSend::Write { to: n(to) }
@@ -332,6 +332,34 @@ fn recently_silent_node_is_asked_as_a_last_resort() {
     // An uncounted hint is not sent to a node that timed out recently.
     let mut fresh = machine(&[1, 2, 3], &[4], Level::Quorum);
     assert_eq!(fresh.start(&recently_silent(&[4], &[3])).as_slice(), [write(1), write(2)]);
+}
+
+#[test]
+fn skipped_replica_is_asked_once_another_node_times_out() {
+    // n2 had a short stall, and nobody has noticed yet that n3 is cut off.
+    for (homes, fallbacks) in [(&[1, 2, 3][..], &[][..]), (&[1, 2], &[3])] {
+        for reachability in [&recently_silent(&[2], &[]) as ReachabilityFn<'_>, &all_up] {
+            let mut machine = machine(homes, fallbacks, Level::Quorum);
+            assert!(!machine.start(&recently_silent(&[2], &[])).contains(&write(2)));
+            machine.on_write_reply(n(1), &stored(None), reachability);
+
+            assert_eq!(machine.on_replica_timeout(&[n(3)], reachability).as_slice(), [write(2)]);
+            assert!(!machine.on_replica_timeout(&[n(2)], reachability).contains(&write(2)));
+
+            machine.on_write_reply(n(2), &stored(None), reachability);
+            assert_eq!(machine.state(), WriteState::Met);
+            assert!(machine.is_strict());
+        }
+    }
+}
+
+#[test]
+fn timeout_does_not_ask_a_replica_that_is_disconnected_or_has_refused() {
+    let mut machine = machine(&[1, 2, 3], &[], Level::One);
+    machine.start(&down(&[2]));
+    machine.on_write_reply(n(1), &Ok(ReplicaReply::Refused(Refusal::DiskFull)), &down(&[2]));
+
+    assert!(machine.on_replica_timeout(&[n(3)], &down(&[2])).is_empty());
 }
 
 #[test]
