@@ -14,7 +14,11 @@ use crate::rest::problem::ProblemBody;
 use crate::rest::records::{ItemBody, PageBody};
 use crate::rest::{encode_key, key_bytes};
 
-/// Deletes every key with a prefix, using one batch request per page of keys.
+/// How many bytes of values one batch may delete. A node has to read a large value in order to free
+/// it, and must finish the whole batch within one timeout.
+const DELETED_BYTES_PER_BATCH_MAX: u64 = 64 * 1024 * 1024;
+
+/// Deletes every key with a prefix, using batch requests.
 pub(in crate::cli) struct PrefixDeletion<'a> {
     pub(in crate::cli) client: &'a Client,
     pub(in crate::cli) host: &'a Host,
@@ -86,11 +90,11 @@ impl PrefixDeletion<'_> {
 
         loop {
             let page = self.next_page(cursor.as_deref()).await?;
-            if !page.items.is_empty() {
-                let response = self.delete(&page.items).await?;
+            for batch in split_into_batches(&page.items) {
+                let response = self.delete(batch).await?;
                 counts.add(from_json(&response)?);
+                progress.show(counts.deleted);
             }
-            progress.show(counts.deleted);
 
             cursor = page.next;
             if cursor.is_none() {
@@ -109,6 +113,28 @@ impl PrefixDeletion<'_> {
         let batch = json!({ "ops": operations });
         self.client.send_json(Method::POST, self.host, &path, Some(batch)).await?.json()
     }
+}
+
+/// Splits a page by the size of its values. A value above the limit gets a batch of its own.
+fn split_into_batches<'a, 'b>(items: &'a [ItemBody<'b>]) -> Vec<&'a [ItemBody<'b>]> {
+    let mut batches = Vec::new();
+    let mut start = 0;
+    let mut batch_bytes = 0u64;
+
+    for (index, item) in items.iter().enumerate() {
+        let item_bytes = item.bytes.unwrap_or(0);
+        batch_bytes = batch_bytes.saturating_add(item_bytes);
+        if batch_bytes > DELETED_BYTES_PER_BATCH_MAX && index > start {
+            batches.push(&items[start..index]);
+            start = index;
+            batch_bytes = item_bytes;
+        }
+    }
+
+    if start < items.len() {
+        batches.push(&items[start..]);
+    }
+    batches
 }
 
 fn delete_operation(item: &ItemBody<'_>) -> Value {
@@ -144,6 +170,20 @@ mod tests {
 
         let reason = Some("T: why".into());
         assert_eq!(deleted, DeletionCounts { deleted: 3, failed: 1, reason });
+    }
+
+    #[test]
+    fn large_values_are_deleted_in_several_batches() {
+        let batch_lengths = |sizes_mib: &[u64]| {
+            let item = |mib: u64| ItemBody::deserialize(json!({"key": "k", "bytes": mib << 20}));
+            let items = Vec::from_iter(sizes_mib.iter().map(|mib| item(*mib).unwrap()));
+            Vec::from_iter(split_into_batches(&items).into_iter().map(<[_]>::len))
+        };
+
+        assert!(batch_lengths(&[]).is_empty());
+        assert_eq!(batch_lengths(&[0; 1000]), [1000]);
+        assert_eq!(batch_lengths(&[1; 150]), [64, 64, 22]);
+        assert_eq!(batch_lengths(&[100, 100, 1, 1]), [1, 1, 2]);
     }
 
     #[test]
