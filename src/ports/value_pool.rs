@@ -5,8 +5,8 @@
 //! waits. Identical values share one buffer, so a value returned by several replicas is only
 //! counted once.
 //!
-//! A value can only be compared with the others once it is in memory. Until then, it needs room of
-//! its own: while it is *loading* from the disk, or *arriving* from a peer.
+//! A value can only be compared with the others once it is in memory. Until then, it needs memory
+//! of its own: while it is *loading* from the disk, or *arriving* from a peer.
 //!
 //! Handoff and anti-entropy load their huge values from the same budget. They get only half of it,
 //! because a slow peer can keep a value in memory for a long time.
@@ -25,7 +25,7 @@ use tokio::time::{Instant, sleep};
 /// replies, which the node then depends on.
 const ARRIVAL_WAIT_MAX: Duration = Duration::from_millis(500);
 const ARRIVAL_CHECK_INTERVAL: Duration = Duration::from_millis(5);
-/// How long repair waits for room. It then exceeds the budget, and its own share by one value,
+/// How long repair waits for memory. It then exceeds the budget, and its own share by one value,
 /// because neither clients nor one slow peer may stop it.
 const REPAIR_WAIT_MAX: Duration = Duration::from_secs(10);
 

@@ -56,8 +56,11 @@ enum Place {
 impl Place {
     fn all(placement: &Placement) -> impl Iterator<Item = Self> {
         let homes = placement.home_replicas();
-        let hint_targets = homes.clone().into_iter().filter(|_| !placement.fallbacks.is_empty());
-        homes.into_iter().map(Self::Row).chain(hint_targets.map(Self::HintFor))
+        let mut places: Vec<Self> = homes.iter().copied().map(Self::Row).collect();
+        if !placement.fallbacks.is_empty() {
+            places.extend(homes.into_iter().map(Self::HintFor));
+        }
+        places.into_iter()
     }
 }
 
