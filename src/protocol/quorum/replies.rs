@@ -99,29 +99,9 @@ impl<T> Replies<T> {
         &mut self,
         reachability: ReachabilityFn<'_>,
     ) -> SmallVec<[NodeNum; 4]> {
-        self.send_where(|reply| matches!(reply, None | Some(Reply::Failed(_))), reachability)
-    }
-
-    /// Like [`Self::send_to_home_replicas`], but only for the replicas that never got the request
-    /// because they counted as unreachable.
-    pub(super) fn send_to_skipped_replicas(
-        &mut self,
-        reachability: ReachabilityFn<'_>,
-    ) -> SmallVec<[NodeNum; 4]> {
-        let was_skipped = |reply: Option<&Reply<T>>| {
-            matches!(reply, Some(Reply::Failed(ReplyError::Peer(PeerError::Unreachable))))
-        };
-        self.send_where(was_skipped, reachability)
-    }
-
-    fn send_where(
-        &mut self,
-        should_send: impl Fn(Option<&Reply<T>>) -> bool,
-        reachability: ReachabilityFn<'_>,
-    ) -> SmallVec<[NodeNum; 4]> {
         let mut recipients = SmallVec::new();
         for node in self.placement.home_replicas() {
-            if !should_send(self.get(node)) {
+            if !matches!(self.get(node), None | Some(Reply::Failed(_))) {
                 continue;
             }
 
@@ -186,6 +166,10 @@ impl<T> Replies<T> {
 
     pub(super) fn iter(&self) -> impl Iterator<Item = (NodeNum, &Reply<T>)> + Clone {
         self.by_node.iter().map(|(node, reply)| (*node, reply))
+    }
+
+    pub(super) fn failed_nodes(&self) -> impl Iterator<Item = NodeNum> {
+        self.iter().filter(|(_, reply)| matches!(reply, Reply::Failed(_))).map(|(node, _)| node)
     }
 
     pub(super) fn any(&self, predicate: impl Fn(&Reply<T>) -> bool) -> bool {

@@ -45,6 +45,7 @@
 //! Caveat: readers may have seen a restamped write under its first timestamp.
 
 mod overload;
+mod skipped;
 #[cfg(test)]
 mod tests;
 
@@ -56,6 +57,7 @@ use a3_types::{
 };
 use smallvec::SmallVec;
 
+use self::skipped::SkippedReplicas;
 use super::hints::{WriteHint, WriteHints};
 use super::replies::{QuorumState, Replies, Reply};
 use crate::quorum::{Reachability, ReachabilityFn};
@@ -111,6 +113,7 @@ enum WriteRound {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct WriteMachine {
     home_replies: Replies<WriteReply>,
+    skipped: SkippedReplicas,
     hints: WriteHints,
     level: Level,
     version: Version,
@@ -130,6 +133,7 @@ impl WriteMachine {
     pub fn plain(placement: Arc<Placement>, level: Level, version: Version) -> Self {
         Self {
             home_replies: Replies::new(placement),
+            skipped: SkippedReplicas::default(),
             hints: WriteHints::default(),
             level,
             version,
@@ -206,6 +210,7 @@ impl WriteMachine {
             );
             requests.extend(self.send_to_fallbacks(reachability));
             if self.state() != WriteState::Failed {
+                self.skipped = SkippedReplicas::new(self.home_replies.failed_nodes());
                 return requests;
             }
         }
@@ -252,7 +257,11 @@ impl WriteMachine {
             other => Reply::from_failure(other),
         };
 
-        self.home_replies.on_reply(from, reply);
+        if self.skipped.on_reply(from) {
+            self.home_replies.set(from, reply);
+        } else {
+            self.home_replies.on_reply(from, reply);
+        }
         self.send_to_fallbacks(reachability)
     }
 
@@ -278,18 +287,20 @@ impl WriteMachine {
         self.send_to_fallbacks(reachability)
     }
 
-    /// Handles nodes that have timed out, by sending hints for home replicas to fallbacks. Replicas
-    /// that were skipped at the start are now asked too, because they may be the ones that work.
+    /// Handles nodes that have timed out. Fallbacks get hints for the home replicas among them, and
+    /// the replicas that were skipped get the write after all.
     pub fn on_replica_timeout(
         &mut self,
         silent: &[NodeNum],
         reachability: ReachabilityFn<'_>,
     ) -> SmallVec<[WriteToSend; 4]> {
         self.home_replies.mark_overdue(|node| silent.contains(&node));
-
-        let skipped = self.home_replies.send_to_skipped_replicas(reachability);
         let mut requests = self.send_to_fallbacks(reachability);
-        requests.extend(skipped.into_iter().map(|to| WriteToSend::Write { to }));
+
+        for to in self.skipped.ask(reachability) {
+            self.maybe_stored = true;
+            requests.push(WriteToSend::Write { to });
+        }
         requests
     }
 
@@ -363,6 +374,7 @@ impl WriteMachine {
     ) -> SmallVec<[WriteToSend; 4]> {
         self.maybe_stored = self.maybe_stored();
         self.home_replies.retain(keep_reply);
+        self.skipped = SkippedReplicas::default();
         self.hints = WriteHints::default();
         self.start(reachability)
     }

@@ -354,6 +354,20 @@ fn skipped_replica_is_asked_once_another_node_times_out() {
 }
 
 #[test]
+fn write_does_not_wait_for_a_skipped_replica() {
+    let n3_is_paused = recently_silent(&[3], &[]);
+    let mut machine = machine(&[1, 2, 3], &[], Level::Quorum);
+    machine.start(&n3_is_paused);
+    machine.on_write_reply(n(1), &stored(None), &n3_is_paused);
+    assert_eq!(machine.on_replica_timeout(&[n(2)], &n3_is_paused).as_slice(), [write(3)]);
+
+    machine.on_write_reply(n(2), &Ok(ReplicaReply::Refused(Refusal::Overloaded)), &n3_is_paused);
+    assert_eq!(machine.state(), WriteState::Failed);
+    assert!(machine.failed_only_from_overload());
+    assert!(!machine.has_pending_replies());
+}
+
+#[test]
 fn timeout_does_not_ask_a_replica_that_is_disconnected_or_has_refused() {
     let mut machine = machine(&[1, 2, 3], &[], Level::One);
     machine.start(&down(&[2]));
