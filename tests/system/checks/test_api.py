@@ -12,6 +12,9 @@ import subprocess
 
 from cluster import ROOT, WORK, Cluster, Failed, check, note, npm_with, python_with, run, say
 
+# Generating the requests takes many minutes of CPU time, and the case shares its core with others.
+SCHEMATHESIS_SECONDS_MAX = 3000
+
 # The test of the generated client: it writes and reads binary data, under a key with characters
 # that are special in a path.
 CLIENT = '''
@@ -196,7 +199,7 @@ def schemathesis(python, url, folder, options):
     with open(log, "wb") as out:
         # Schemathesis keeps a database of examples in its working directory.
         done = subprocess.run(command, cwd=WORK, env=environment, stdin=subprocess.DEVNULL, stdout=out, stderr=subprocess.STDOUT,
-                              timeout=900)
+                              timeout=SCHEMATHESIS_SECONDS_MAX)
     text = open(log, errors="replace").read()
     if done.returncode != 0:
         say(text[-12_000:])
