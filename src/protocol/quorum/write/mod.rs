@@ -257,7 +257,7 @@ impl WriteMachine {
             other => Reply::from_failure(other),
         };
 
-        if self.skipped.on_reply(from) {
+        if self.skipped.on_reply(from) && matches!(reply, Reply::Given(_)) {
             self.home_replies.set(from, reply);
         } else {
             self.home_replies.on_reply(from, reply);

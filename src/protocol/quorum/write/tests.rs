@@ -368,6 +368,21 @@ fn write_does_not_wait_for_a_skipped_replica() {
 }
 
 #[test]
+fn overload_retry_leaves_out_a_skipped_replica() {
+    let n3_is_paused = recently_silent(&[3], &[]);
+    let mut machine = machine(&[1, 2, 3], &[], Level::Quorum);
+    machine.start(&n3_is_paused);
+    machine.on_write_reply(n(1), &stored(None), &n3_is_paused);
+    machine.on_replica_timeout(&[n(2)], &n3_is_paused);
+
+    // The link to a paused node fills up with unanswered requests.
+    machine.on_write_reply(n(3), &Err(PeerError::Overloaded), &n3_is_paused);
+    machine.on_write_reply(n(2), &Ok(ReplicaReply::Refused(Refusal::Overloaded)), &n3_is_paused);
+
+    assert_eq!(machine.retry_overloaded().as_slice(), [write(2)]);
+}
+
+#[test]
 fn timeout_does_not_ask_a_replica_that_is_disconnected_or_has_refused() {
     let mut machine = machine(&[1, 2, 3], &[], Level::One);
     machine.start(&down(&[2]));
