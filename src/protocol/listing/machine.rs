@@ -214,7 +214,7 @@ impl ListingMachine {
         match reply {
             Ok(page) => {
                 let doubtful = page.doubtful;
-                source.on_page(page, &self.ring, &position);
+                self.sources.on_page(number, page, &self.ring, &position);
                 if !doubtful.is_empty() {
                     let failure = ScanFailure::Error("these slots contain damaged rows");
                     self.sources.replace_failed_source(
@@ -242,12 +242,13 @@ impl ListingMachine {
             }
         }
 
+        self.sources.use_spares(&self.ring);
         self.process_keys();
         self.next_requests()
     }
 
     /// Handles a source that has timed out by asking other nodes instead. If there are none, the
-    /// listing keeps waiting for that source.
+    /// listing waits for that source, or for the late reply of one that it has replaced earlier.
     pub fn on_source_timeout(
         &mut self,
         number: usize,
@@ -267,6 +268,7 @@ impl ListingMachine {
             &position,
             reachability,
         );
+        self.sources.use_spares(&self.ring);
         self.process_keys();
         self.next_requests()
     }
@@ -498,9 +500,7 @@ impl ListingMachine {
     fn advance(&mut self, position: Option<Bytes>) {
         let end = prefix_end(&self.request.prefix);
         self.position = position.filter(|position| end.as_ref().is_none_or(|end| position < end));
-        for (_, source) in self.sources.active_sources_mut() {
-            source.advance(self.position.as_ref());
-        }
+        self.sources.advance(self.position.as_ref());
     }
 
     /// Returns a scan for each source that has run out of buffered keys.

@@ -6,6 +6,8 @@
 //! - A source's entries are complete from the walk's position up to `next_position`, except for the
 //!   keys that were skipped after an entry marked `skips`. If such an entry is dropped, all later
 //!   ones are dropped too, and the source is scanned again from there.
+//! - The node that replaces a slow source may be paused. The slow source's late reply is therefore
+//!   kept as a *spare* until the walk moves on, and replaces a source that times out meanwhile.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -21,6 +23,8 @@ use crate::topology::ring::{Placement, Ring};
 
 type Nodes = SmallVec<[NodeNum; 4]>;
 
+const NO_REPLY: &str = "no reply yet";
+
 /// Why a source should be replaced.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum ScanFailure<'a> {
@@ -30,7 +34,7 @@ pub(super) enum ScanFailure<'a> {
 }
 
 /// A node that is being scanned for a set of slots.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct ScanSource {
     pub(super) node: NodeNum,
     pub(super) slots: SlotSet,
@@ -38,6 +42,10 @@ pub(super) struct ScanSource {
     /// Where the next scan starts, or `None` if the node has returned all of its keys.
     pub(super) next_position: Option<Bytes>,
     pub(super) awaits_reply: bool,
+    /// Whether the current scan has timed out.
+    is_overdue: bool,
+    /// The slots that other nodes have taken over since the walk last moved.
+    replaced_slots: SlotSet,
     /// How many live keys the node should return per common prefix before skipping the rest.
     pub(super) keys_per_prefix: u32,
     /// Whether any reply from this source has omitted tombstones.
@@ -54,6 +62,8 @@ impl ScanSource {
             entries: VecDeque::new(),
             next_position: Some(from),
             awaits_reply: false,
+            is_overdue: false,
+            replaced_slots: SlotSet::NONE,
             keys_per_prefix: 1,
             has_omitted_tombstones: false,
             omitted_tombstones_max: 0,
@@ -62,8 +72,9 @@ impl ScanSource {
 
     /// Buffers the entries of a reply. Entries before `position` are discarded, because the listing
     /// has already moved past them.
-    pub(super) fn on_page(&mut self, page: ScanPage, ring: &Ring, position: &Bytes) {
+    fn on_page(&mut self, page: ScanPage, ring: &Ring, position: &Bytes) {
         self.awaits_reply = false;
+        self.is_overdue = false;
         self.has_omitted_tombstones |= page.has_omitted;
         self.next_position = page.next.map(|next| next.max(position.clone()));
         self.entries = page
@@ -118,7 +129,7 @@ impl ScanSource {
     }
 
     /// Drops the buffered entries before `position`, or all of them if it is `None`.
-    pub(super) fn advance(&mut self, position: Option<&Bytes>) {
+    fn advance(&mut self, position: Option<&Bytes>) {
         let Some(position) = position else {
             self.entries.clear();
             self.next_position = None;
@@ -147,6 +158,8 @@ struct SlotQuorum {
 pub(super) struct ScanSources {
     health_view: Arc<ClusterHealthView>,
     sources: Vec<ScanSource>,
+    /// The late replies of sources that were replaced after a timeout.
+    spares: Vec<ScanSource>,
     slot_quorums: Vec<SlotQuorum>,
     missing_slots: SlotSet,
     coverage: Coverage,
@@ -158,6 +171,7 @@ impl ScanSources {
         Self {
             health_view,
             sources: Vec::new(),
+            spares: Vec::new(),
             slot_quorums: vec![SlotQuorum::default(); Slot::COUNT],
             missing_slots: SlotSet::NONE,
             coverage: Coverage::Strict,
@@ -209,6 +223,80 @@ impl ScanSources {
         self.mark_missing(unavailable, ring);
     }
 
+    /// Buffers a source's reply. For the slots in which it was replaced, the reply becomes a spare.
+    pub(super) fn on_page(&mut self, number: usize, page: ScanPage, ring: &Ring, position: &Bytes) {
+        let Some(source) = self.sources.get_mut(number) else { return };
+
+        let replaced = std::mem::replace(&mut source.replaced_slots, SlotSet::NONE);
+        let slots: SlotSet = replaced.iter().filter(|s| !page.doubtful.contains(*s)).collect();
+        if !slots.is_empty() {
+            let mut spare = ScanSource { slots, ..source.clone() };
+            spare.on_page(page.clone(), ring, position);
+            self.spares.push(spare);
+        }
+
+        source.on_page(page, ring, position);
+    }
+
+    /// Moves all sources to the walk's new position.
+    pub(super) fn advance(&mut self, position: Option<&Bytes>) {
+        for (_, source) in self.active_sources_mut() {
+            source.advance(position);
+        }
+
+        // A replaced source may have skipped keys that the walk turns out to need.
+        self.spares.clear();
+        for source in &mut self.sources {
+            source.replaced_slots = SlotSet::NONE;
+        }
+    }
+
+    /// Replaces overdue sources with spares, in the slots where that is possible.
+    pub(super) fn use_spares(&mut self, ring: &Ring) {
+        for mut spare in std::mem::take(&mut self.spares) {
+            let mut taken_slots = SlotSet::NONE;
+            for slot in spare.slots.iter() {
+                if self.take_over_slot(slot, spare.node, ring) {
+                    taken_slots.insert(slot);
+                }
+            }
+
+            if !taken_slots.is_empty() {
+                let mut source = ScanSource { slots: taken_slots, ..spare.clone() };
+                source.drop_unassigned_entries(ring);
+                self.sources.push(source);
+                self.failed_nodes.remove(&spare.node);
+                spare.unassign_slots(taken_slots, ring);
+            }
+            self.spares.push(spare);
+        }
+    }
+
+    /// Puts `node` in the place of an overdue source, unless that weakens the listing's coverage.
+    /// Returns whether it did.
+    fn take_over_slot(&mut self, slot: Slot, node: NodeNum, ring: &Ring) -> bool {
+        let placement = ring.placement(slot);
+        let quorum = &mut self.slot_quorums[slot.index()];
+        let is_replaceable = |source: &&mut ScanSource| {
+            let is_counted = |n| n == node || (n != source.node && quorum.nodes.contains(&n));
+            source.is_overdue
+                && source.slots.contains(slot)
+                && placement.can_read(is_counted)
+                && Coverage::from_replies(placement, is_counted) >= self.coverage
+        };
+        let Some(overdue) = self.sources.iter_mut().find(is_replaceable) else { return false };
+
+        overdue.slots.remove(slot);
+        overdue.replaced_slots.insert(slot);
+        self.failed_nodes.insert(overdue.node, NO_REPLY.to_owned());
+
+        quorum.nodes.retain(|n| *n != overdue.node);
+        quorum.nodes.push(node);
+        quorum.failed_nodes.retain(|n| *n != node);
+        quorum.failed_nodes.push(overdue.node);
+        true
+    }
+
     /// Replaces a failed source with other nodes for these slots.
     pub(super) fn replace_failed_source(
         &mut self,
@@ -244,12 +332,18 @@ impl ScanSources {
         if !unassigned_slots.is_empty() {
             let reason = match failure {
                 ScanFailure::Error(reason) => reason,
-                ScanFailure::Timeout => "no reply yet",
+                ScanFailure::Timeout => NO_REPLY,
             };
             self.failed_nodes.insert(node, reason.to_owned());
         }
         if let Some(source) = self.sources.get_mut(number) {
             source.unassign_slots(unassigned_slots, ring);
+            if failure == ScanFailure::Timeout {
+                source.is_overdue = true;
+                for slot in unassigned_slots.iter() {
+                    source.replaced_slots.insert(slot);
+                }
+            }
         }
         self.mark_missing(unavailable, ring);
     }

@@ -125,6 +125,10 @@ pub(super) struct Replica {
     down: bool,
     /// The replica replies to this many scans, and then fails.
     dies_after: Option<usize>,
+    /// Every scan times out before the replica replies.
+    is_slow: bool,
+    /// Every scan times out, and the replica never replies.
+    is_paused: bool,
     doubtful: SlotSet,
 }
 
@@ -174,6 +178,7 @@ impl World {
         );
 
         let mut in_flight = machine.start(&reachability);
+        let mut timed_out = Vec::new();
         loop {
             let more = match machine.state() {
                 ListingState::Complete => return Ok(machine.into_page()),
@@ -186,12 +191,19 @@ impl World {
                     let pick = self.order.pop().unwrap_or(0);
                     let to_send = in_flight.remove(usize::from(pick) % in_flight.len());
                     self.scans += 1;
-                    if pick % 16 == 15 {
+
+                    let Replica { is_slow, is_paused, .. } = self.replicas[&to_send.to];
+                    let is_due = is_slow && !timed_out.contains(&to_send.number);
+                    if is_paused {
+                        machine.on_source_timeout(to_send.number, &reachability)
+                    } else if is_due || pick % 16 == 15 {
                         // The source times out first. Its reply may still arrive later.
                         let more = machine.on_source_timeout(to_send.number, &reachability);
+                        timed_out.push(to_send.number);
                         in_flight.push(to_send);
                         more
                     } else {
+                        timed_out.retain(|number| *number != to_send.number);
                         let reply = self.reply(&to_send);
                         machine.on_reply(to_send.number, reply, &reachability)
                     }
@@ -334,6 +346,28 @@ proptest! {
         let (found, prefixes, strict) = world.all(&request).unwrap();
         prop_assert_eq!((found, prefixes), world.model(&request));
         prop_assert!(strict);
+    }
+
+    /// A slow replica may be replaced by the paused one, so the listing needs its late reply.
+    #[test]
+    fn listing_is_complete_if_one_replica_is_paused_and_others_are_slow(
+        (members, rf) in prop::sample::select(vec![(3, 2), (3, 3), (5, 3), (5, 5)]),
+        keys in keys(),
+        request in list_request(),
+        order in prop::collection::vec(any::<u8>(), 0..40),
+        paused in 1u16..=3,
+        slow in any::<[bool; 5]>(),
+    ) {
+        let mut world = world(members, rf, keys, order);
+        for ((node, replica), is_slow) in world.replicas.iter_mut().zip(slow) {
+            replica.is_slow = is_slow;
+            replica.is_paused = *node == NodeNum(paused);
+        }
+
+        let (found, prefixes, strict) = world.all(&request).unwrap();
+        if strict || u16::from(rf) == members {
+            prop_assert_eq!((found, prefixes), world.model(&request));
+        }
     }
 }
 
