@@ -257,7 +257,8 @@ impl WriteMachine {
             other => Reply::from_failure(other),
         };
 
-        if self.skipped.on_reply(from) && matches!(reply, Reply::Given(_)) {
+        let has_replied = !matches!(reply, Reply::Failed(ReplyError::Peer(_)));
+        if self.skipped.on_reply(from) && has_replied {
             self.home_replies.set(from, reply);
         } else {
             self.home_replies.on_reply(from, reply);

@@ -2,8 +2,8 @@
 //!
 //! A replica that has just stalled may be working again, while a node that was just cut off still
 //! looks healthy. The skipped replica is probably down, however, so the write does not count on it:
-//! it remains failed until it has the write or a newer one. An error changes nothing, so that the
-//! replica is not retried for overload either.
+//! it remains failed until it replies. An error of the link is no reply, so a full link to a paused
+//! node does not lead to a retry for overload.
 
 use a3_types::NodeNum;
 use smallvec::SmallVec;

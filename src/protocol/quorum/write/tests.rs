@@ -368,18 +368,25 @@ fn write_does_not_wait_for_a_skipped_replica() {
 }
 
 #[test]
-fn overload_retry_leaves_out_a_skipped_replica() {
-    let n3_is_paused = recently_silent(&[3], &[]);
-    let mut machine = machine(&[1, 2, 3], &[], Level::Quorum);
-    machine.start(&n3_is_paused);
-    machine.on_write_reply(n(1), &stored(None), &n3_is_paused);
-    machine.on_replica_timeout(&[n(2)], &n3_is_paused);
-
+fn overload_retry_includes_a_skipped_replica_only_if_it_has_replied() {
+    let refusal = Ok(ReplicaReply::Refused(Refusal::Overloaded));
     // The link to a paused node fills up with unanswered requests.
-    machine.on_write_reply(n(3), &Err(PeerError::Overloaded), &n3_is_paused);
-    machine.on_write_reply(n(2), &Ok(ReplicaReply::Refused(Refusal::Overloaded)), &n3_is_paused);
+    let full_link = Err(PeerError::Overloaded);
 
-    assert_eq!(machine.retry_overloaded().as_slice(), [write(2)]);
+    for (result, retries) in [(&full_link, &[write(2)][..]), (&refusal, &[write(2), write(3)])] {
+        let n3_has_stalled = recently_silent(&[3], &[]);
+        let mut machine = machine(&[1, 2, 3], &[], Level::Quorum);
+        machine.start(&n3_has_stalled);
+        machine.on_write_reply(n(1), &stored(None), &n3_has_stalled);
+        machine.on_replica_timeout(&[n(2)], &n3_has_stalled);
+
+        machine.on_write_reply(n(3), result, &n3_has_stalled);
+        machine.on_write_reply(n(2), &refusal, &n3_has_stalled);
+
+        let retried = machine.retry_overloaded();
+        assert_eq!(retried.len(), retries.len());
+        assert!(retries.iter().all(|retry| retried.contains(retry)));
+    }
 }
 
 #[test]
