@@ -265,7 +265,6 @@ impl ScanSources {
                 let mut source = ScanSource { slots: taken_slots, ..spare.clone() };
                 source.drop_unassigned_entries(ring);
                 self.sources.push(source);
-                self.failed_nodes.remove(&spare.node);
                 spare.unassign_slots(taken_slots, ring);
             }
             self.spares.push(spare);
@@ -290,10 +289,10 @@ impl ScanSources {
         overdue.replaced_slots.insert(slot);
         self.failed_nodes.insert(overdue.node, NO_REPLY.to_owned());
 
+        // The overdue node remains a candidate, in case the spare's node fails later.
         quorum.nodes.retain(|n| *n != overdue.node);
         quorum.nodes.push(node);
         quorum.failed_nodes.retain(|n| *n != node);
-        quorum.failed_nodes.push(overdue.node);
         true
     }
 

@@ -489,6 +489,33 @@ fn failed_page_keeps_only_keys_listed_before_the_failure() {
 }
 
 #[test]
+fn node_that_a_spare_has_replaced_can_be_scanned_again() {
+    let all_up = |_| Reachability::Reachable;
+    let mut world = world(3, 3, names(10), Vec::new());
+    let mut machine = ListingMachine::new(
+        request("", "", 10),
+        ClusterHealthView::new(NodeNum(1)).into(),
+        Arc::clone(&world.ring),
+        Hlc::from_ms(NOW),
+    );
+    let [mut slow, fast] = machine.start(&all_up).try_into().unwrap();
+    machine.on_reply(fast.number, world.reply(&fast), &all_up);
+
+    // The slow source's late reply has only half of the keys, so it needs a second scan.
+    let [stand_in] = machine.on_source_timeout(slow.number, &all_up).try_into().unwrap();
+    slow.scan.limit = 5;
+    machine.on_reply(slow.number, world.reply(&slow), &all_up);
+    let [second] = machine.on_source_timeout(stand_in.number, &all_up).try_into().unwrap();
+    assert_eq!(second.to, slow.to);
+
+    let [third] = machine.on_reply(second.number, Err("gone".into()), &all_up).try_into().unwrap();
+    assert_eq!(third.to, stand_in.to);
+
+    machine.on_reply(third.number, world.reply(&third), &all_up);
+    assert_eq!(machine.into_page().items.len(), 10);
+}
+
+#[test]
 fn deleted_keys_make_no_common_prefix_despite_a_stale_copy() {
     let mut keys = names(0);
     keys.extend((0..300).map(|n| (format!("a/{n:03}"), vec![(true, 0, 9), (false, 1, 9)])));
