@@ -70,6 +70,12 @@ checks.negative_data_rejection.expected-statuses = [200, 400, 408, 413, 414, 415
 include-path = "/batch"
 checks.negative_data_rejection.expected-statuses = [200, 400, 408, 413, 414, 431, "5xx"]
 
+# A deep comparison takes thousands of round trips, and the node allows it five minutes.
+[[operations]]
+include-path = "/cluster/convergence"
+request-timeout = 300
+checks.max_response_time = 300
+
 # Blanks alone are as no body, which asks for everything.
 [[operations]]
 include-path = "/repair"
