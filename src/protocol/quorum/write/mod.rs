@@ -628,12 +628,13 @@ impl WriteMachine {
         };
 
         // Try a node that timed out recently only if the quorum depends on this hint.
-        let last_resort = || {
-            self.fallbacks_matching(|n| {
-                counted && !busy(n) && reachability(n) != Reachability::Disconnected
-            })
-            .next()
+        let last_resorts = || {
+            self.fallbacks_matching(|n| counted && reachability(n) != Reachability::Disconnected)
         };
-        free.or_else(gaining).or_else(last_resort).or_else(|| self.fallbacks(reachability).next())
+        let free_last_resort = || last_resorts().find(|n| !busy(*n));
+
+        // A second hint on one node counts if the target of the first one acknowledges after all.
+        let shared = || self.fallbacks(reachability).chain(last_resorts()).next();
+        free.or_else(gaining).or_else(free_last_resort).or_else(shared)
     }
 }

@@ -335,6 +335,26 @@ fn recently_silent_node_is_asked_as_a_last_resort() {
 }
 
 #[test]
+fn last_resort_fallback_takes_a_second_hint_if_the_quorum_depends_on_it() {
+    for state in [Reachability::Slow, Reachability::LastResort] {
+        let reachability = |node| if node == n(3) { state } else { Reachability::Reachable };
+        let mut machine = machine(&[1, 2], &[3], Level::Quorum);
+        machine.start(&reachability);
+
+        // n2 is only slow, so its hint adds no copy. n1 is lost.
+        let for_n2 = machine.on_replica_timeout(&[n(2)], &reachability);
+        assert_eq!(for_n2.as_slice(), [hint(3, 2, true)]);
+        machine.on_write_reply(n(2), &stored(None), &reachability);
+
+        let for_n1 = machine.on_replica_timeout(&[n(1)], &reachability);
+        assert_eq!(for_n1.as_slice(), [hint(3, 1, true)]);
+
+        machine.on_hint_reply(n(3), n(1), true, &Ok(ReplicaReply::Hinted), &reachability);
+        assert_eq!(machine.state(), WriteState::Met);
+    }
+}
+
+#[test]
 fn skipped_replica_is_asked_once_another_node_times_out() {
     // n2 had a short stall, and nobody has noticed yet that n3 is cut off.
     for (homes, fallbacks) in [(&[1, 2, 3][..], &[][..]), (&[1, 2], &[3])] {
