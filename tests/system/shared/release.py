@@ -28,6 +28,7 @@ COMMITS = {
     "0.8.0": "d5e6505",
     "0.9.0": "7628f94",
     "0.10.0": "27e39c2",
+    "0.11.0": "c1cd435",
 }
 PREVIOUS = list(COMMITS)[-1]
 BINARIES = pathlib.Path(ROOT, "target", "releases")
