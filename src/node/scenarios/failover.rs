@@ -6,8 +6,8 @@ use a3_types::{IdempotencyId, Level, NodeNum, read_counter};
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
-use super::distance::{MEASUREMENT_TIME, NODES, add, increment, put};
 use super::network::Cluster;
+use super::requests::{MEASUREMENT_TIME, NODES, add, increment, put};
 use crate::kv::request::{ConditionalPut, FailureKind};
 
 const WRITES: u32 = 160;

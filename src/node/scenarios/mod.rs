@@ -9,6 +9,7 @@ mod failover;
 mod network;
 mod outages;
 mod patience;
+mod requests;
 
 use std::fs;
 use std::sync::Arc;

@@ -11,8 +11,8 @@ use proptest::prelude::*;
 use proptest::sample::select;
 use tokio::time::sleep;
 
-use super::distance::{MEASUREMENT_TIME, NODES, add, put};
 use super::network::Cluster;
+use super::requests::{MEASUREMENT_TIME, NODES, add, put};
 use crate::kv::request::{Failure, Receipt};
 
 const WRITE_INTERVAL: Duration = Duration::from_millis(100);

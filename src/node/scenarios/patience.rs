@@ -1,44 +1,22 @@
 //! Default timeouts wait for slow nodes, and give up on silent ones, in virtual time.
 
-use std::sync::Arc;
-use std::time::Duration;
-
 use a3_protocol::peers::patience::PATIENCE;
-use a3_types::{Level, NewContent, NodeNum, ReplyError};
+use a3_types::{Level, NewContent, NodeNum};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use futures_util::stream;
 use tokio::time::{Instant, sleep};
 
-use super::distance::{
-    MEASUREMENT_TIME, NODES, REQUEST_TIMEOUT, add, assert_all_increments_count, default_deadline,
-    increment, put,
-};
 use super::network::Cluster;
+use super::requests::{
+    ACCEPTOR, FALLBACK, MEASUREMENT_TIME, NODES, PROPOSER, REQUEST_TIMEOUT, add,
+    assert_all_increments_count, blames, cluster_on_disks, default_deadline, import_if_absent,
+    increment, ms, put,
+};
 use crate::kv::import::{self, ImportEntry, ImportLine, LineResult, SkipReason, WriteMode};
-use crate::kv::request::{ConditionalPut, Failure, FailureKind};
+use crate::kv::request::{ConditionalPut, FailureKind};
 use crate::listing::ListRequest;
 use crate::shared::deadline::Deadline;
-
-/// With two copies, these are the key's proposer, its other home replica, and its fallback.
-const PROPOSER: NodeNum = NODES[0];
-const ACCEPTOR: NodeNum = NODES[1];
-const FALLBACK: NodeNum = NODES[2];
-
-fn ms(ms: u64) -> Duration {
-    Duration::from_millis(ms)
-}
-
-async fn cluster_on_disks(copies: u8, commit_ms: u64) -> Arc<Cluster> {
-    let cluster = Cluster::start(3, copies).await;
-    cluster.set_commit_time(ms(commit_ms));
-    sleep(MEASUREMENT_TIME).await;
-    cluster
-}
-
-fn blames(failure: &Failure, node: NodeNum) -> bool {
-    failure.failed.iter().any(|(failed, _): &(_, ReplyError)| *failed == node)
-}
 
 #[tokio::test(start_paused = true)]
 async fn contended_increments_succeed_on_slow_disks() {
@@ -189,22 +167,6 @@ async fn empty_page_waits_for_slow_nodes_but_not_for_silent_ones() {
     let started_at = Instant::now();
     assert!(list().await.is_err());
     assert!(started_at.elapsed() < ms(2_000), "{:?}", started_at.elapsed());
-}
-
-pub(super) async fn import_if_absent(cluster: &Cluster) -> Vec<LineResult> {
-    let entry = ImportEntry::New { content: NewContent::value("v"), expires_at_ms: None };
-    let line = ImportLine { number: 1, key: cluster.key.clone(), entry };
-    let options = import::Options {
-        restamp: false,
-        new_writes: WriteMode::IfAbsent,
-        is_admin: false,
-        attempt: REQUEST_TIMEOUT,
-    };
-
-    let mut results = Vec::new();
-    let lines = stream::iter([Ok::<_, ()>(line)]);
-    cluster.node(FALLBACK).import(lines, options, |_, result| results.push(result)).await.unwrap();
-    results
 }
 
 #[tokio::test(start_paused = true)]
