@@ -10,6 +10,7 @@ mod network;
 mod outages;
 mod patience;
 mod requests;
+mod sickness;
 
 use std::fs;
 use std::sync::Arc;

@@ -11,7 +11,7 @@ use a3_types::{
 };
 use futures_util::FutureExt;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 use uuid::Uuid;
 
 use super::CLUSTER;
@@ -37,6 +37,7 @@ pub(crate) struct FakeStore {
     time: Mutex<Hlc>,
     is_set_aside: AtomicBool,
     stuck_since: Mutex<Option<Instant>>,
+    stalled_until: Mutex<Option<Instant>>,
 }
 
 impl FakeStore {
@@ -62,6 +63,7 @@ impl FakeStore {
             time: Mutex::default(),
             is_set_aside: AtomicBool::default(),
             stuck_since: Mutex::default(),
+            stalled_until: Mutex::default(),
         })))
     }
 
@@ -74,6 +76,18 @@ impl FakeStore {
     /// Makes the store report that a commit has been hanging since the first such call.
     pub(crate) fn report_stuck_commit(&self) {
         self.stuck_since.lock().get_or_insert_with(Instant::now);
+    }
+
+    /// Delays every write except replica requests until `duration` has passed.
+    pub(crate) fn stall_for(&self, duration: Duration) {
+        *self.stalled_until.lock() = Some(Instant::now() + duration);
+    }
+
+    pub(crate) async fn wait_while_stalled(&self) {
+        let stalled_until = *self.stalled_until.lock();
+        if let Some(end) = stalled_until.filter(|end| *end > Instant::now()) {
+            sleep_until(end).await;
+        }
     }
 
     /// Executes a replica request and returns its reply.
@@ -162,6 +176,7 @@ impl DiskAccess for FakeStore {
     ) -> StoreFuture<T> {
         let store = self.clone();
         async move {
+            store.wait_while_stalled().await;
             sleep(SYNC_LATENCY).await;
             if let Some(error) = store.injected_error.lock().clone() {
                 return Err(error);

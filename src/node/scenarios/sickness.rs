@@ -1,0 +1,78 @@
+//! One node's disk stalls or is full, in virtual time.
+
+use std::time::Duration;
+
+use a3_protocol::peers::patience::PATIENCE;
+use a3_types::{IdempotencyId, Level, NodeNum, read_counter};
+use futures_util::future::join_all;
+use tokio::time::{Instant, sleep};
+
+use super::network::Cluster;
+use super::requests::{
+    ACCEPTOR, FALLBACK, NODES, PROPOSER, add, cluster_on_disks, default_deadline, increment, ms,
+};
+use crate::kv::request::{ConditionalPut, Get, Outcome, ReadPurpose, Write};
+
+const STALL: Duration = Duration::from_millis(1_800);
+const REQUEST: IdempotencyId = IdempotencyId { key: 1, request: 1 };
+
+/// Returns the key's counter once all writes have ended, or `None` if it has no value.
+async fn final_count(cluster: &Cluster) -> Option<i64> {
+    sleep(2 * PATIENCE).await;
+
+    let get = Get {
+        key: cluster.key.clone(),
+        level: Level::Linearizable,
+        deadline: default_deadline(cluster, FALLBACK) + PATIENCE,
+        purpose: ReadPurpose::Value,
+    };
+    let record = cluster.node(FALLBACK).get(get).await.unwrap().record?;
+    match record.content {
+        a3_types::Content::Value { bytes, .. } => read_counter(&bytes),
+        a3_types::Content::Tombstone => None,
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_stall_fails_no_increment() {
+    for copies in [2, 3] {
+        for stalled in NODES {
+            let cluster = cluster_on_disks(copies, 0).await;
+            cluster.stall_disk(stalled, STALL);
+
+            let results = join_all(NODES.map(|at| add(&cluster, at, None))).await;
+
+            assert!(results.iter().all(Result::is_ok), "{stalled}: {results:#?}");
+            assert_eq!(final_count(&cluster).await, Some(3));
+            cluster.stop();
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn retry_during_a_stall_is_never_applied_after_it_was_reported_as_not_applied() {
+    let attempt = async |cluster: &Cluster, at: NodeNum, start_ms: u64, timeout_ms: u64| {
+        sleep(ms(start_ms)).await;
+        let deadline = Instant::now() + ms(timeout_ms);
+        let put = ConditionalPut { idempotency: Some(REQUEST), deadline, ..increment(cluster, at) };
+        let result = cluster.node(at).write(Write::Conditional(put)).await;
+        result.is_err_and(|failure| failure.outcome == Some(Outcome::NotApplied))
+    };
+
+    let mut refused_count = 0;
+    for (stalled, at) in [(PROPOSER, PROPOSER), (PROPOSER, FALLBACK), (ACCEPTOR, FALLBACK)] {
+        for (first_ms, retry_ms) in [(1_000, 500), (500, 1_000), (1_000, 1_000), (2_000, 500)] {
+            let cluster = cluster_on_disks(2, 0).await;
+            cluster.stall_disk(stalled, STALL);
+
+            let attempts = [attempt(&cluster, at, 0, first_ms), attempt(&cluster, at, 300, retry_ms)];
+            let are_both_refused = join_all(attempts).await == [true, true];
+
+            let expected = if are_both_refused { None } else { Some(1) };
+            assert_eq!(final_count(&cluster).await, expected, "{stalled}, {first_ms}, {retry_ms}");
+            refused_count += usize::from(are_both_refused);
+            cluster.stop();
+        }
+    }
+    assert!(refused_count > 0);
+}
