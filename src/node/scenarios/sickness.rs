@@ -3,15 +3,15 @@
 use std::time::Duration;
 
 use a3_protocol::peers::patience::PATIENCE;
-use a3_types::{IdempotencyId, Level, NodeNum, read_counter};
+use a3_types::{Content, IdempotencyId, Level, NewContent, NodeNum, read_counter};
 use futures_util::future::join_all;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::network::Cluster;
 use super::requests::{
     ACCEPTOR, FALLBACK, NODES, PROPOSER, add, cluster_on_disks, default_deadline, increment, ms,
 };
-use crate::kv::request::{ConditionalPut, Get, Outcome, ReadPurpose, Write};
+use crate::kv::request::{ConditionalPut, Get, Outcome, Put, ReadPurpose, Write};
 
 const STALL: Duration = Duration::from_millis(1_800);
 const REQUEST: IdempotencyId = IdempotencyId { key: 1, request: 1 };
@@ -28,8 +28,8 @@ async fn final_count(cluster: &Cluster) -> Option<i64> {
     };
     let record = cluster.node(FALLBACK).get(get).await.unwrap().record?;
     match record.content {
-        a3_types::Content::Value { bytes, .. } => read_counter(&bytes),
-        a3_types::Content::Tombstone => None,
+        Content::Value { bytes, .. } => read_counter(&bytes),
+        Content::Tombstone => None,
     }
 }
 
@@ -65,7 +65,8 @@ async fn retry_during_a_stall_is_never_applied_after_it_was_reported_as_not_appl
             let cluster = cluster_on_disks(2, 0).await;
             cluster.stall_disk(stalled, STALL);
 
-            let attempts = [attempt(&cluster, at, 0, first_ms), attempt(&cluster, at, 300, retry_ms)];
+            let attempts =
+                [attempt(&cluster, at, 0, first_ms), attempt(&cluster, at, 300, retry_ms)];
             let are_both_refused = join_all(attempts).await == [true, true];
 
             let expected = if are_both_refused { None } else { Some(1) };
@@ -75,4 +76,42 @@ async fn retry_during_a_stall_is_never_applied_after_it_was_reported_as_not_appl
         }
     }
     assert!(refused_count > 0);
+}
+
+/// Sends an increment while the idle proposer's disk stalls, and leaves before the stall ends.
+async fn abandon_increment(cluster: &Cluster, at: NodeNum) {
+    cluster.stall_disk(PROPOSER, STALL);
+    timeout(ms(1_200), add(cluster, at, Some(REQUEST))).await.unwrap_err();
+}
+
+#[tokio::test(start_paused = true)]
+async fn abandoned_write_does_not_undo_a_later_delete() {
+    for copies in [2, 3] {
+        for at in NODES {
+            let cluster = cluster_on_disks(copies, 0).await;
+            abandon_increment(&cluster, at).await;
+
+            let delete = Put {
+                key: cluster.key.clone(),
+                content: NewContent::Tombstone,
+                level: Level::Quorum,
+                deadline: default_deadline(&cluster, ACCEPTOR),
+            };
+            cluster.node(ACCEPTOR).write_patiently(Write::Plain(delete), PATIENCE).await.unwrap();
+
+            assert_eq!(final_count(&cluster).await, None, "{copies} copies, at {at}");
+            cluster.stop();
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn abandoned_write_is_applied_once_if_nothing_overtakes_it() {
+    let cluster = cluster_on_disks(2, 0).await;
+    abandon_increment(&cluster, FALLBACK).await;
+    assert_eq!(final_count(&cluster).await, Some(1));
+
+    add(&cluster, FALLBACK, Some(REQUEST)).await.unwrap();
+
+    assert_eq!(final_count(&cluster).await, Some(1));
 }

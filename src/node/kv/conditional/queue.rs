@@ -89,7 +89,8 @@ pub(super) struct ProposalBatch {
     pub(super) reply_senders: Vec<oneshot::Sender<ProposalResult>>,
 }
 
-/// An operation's entry in the queue. Dropping it cancels the operation if it is still waiting.
+/// An operation's entry in the queue. Dropping it cancels the operation if it is still waiting, and
+/// abandons it if its batch has begun.
 pub(super) struct QueueTicket<'a> {
     queue: &'a ProposalQueue,
     key: Key,
@@ -210,7 +211,7 @@ impl QueueTicket<'_> {
         }
     }
 
-    /// Abandons the operation and returns its verdict, or `None` if it has already been decided.
+    /// Withdraws the operation and returns its verdict, or `None` if it has already been decided.
     fn withdraw(&self) -> Option<Verdict> {
         let mut keys = self.queue.keys.lock();
         let queue = keys.queues.get_mut(&self.key)?;
@@ -218,8 +219,7 @@ impl QueueTicket<'_> {
             return Some(Verdict::Conflict);
         }
 
-        let (numbers, machine) = queue.running_batch.as_ref()?;
-        let index = numbers.iter().position(|number| *number == self.number)?;
+        let (machine, index) = queue.find_running(self.number)?;
         Some(machine.lock().withdraw(index))
     }
 
@@ -274,6 +274,13 @@ impl KeyQueue {
             self.waiting_operations.binary_search_by_key(&number, |waiting| waiting.ticket_number);
         found.is_ok_and(|index| self.waiting_operations.remove(index).is_some())
     }
+
+    /// Returns the state machine that is deciding the operation, and the operation's index in it.
+    fn find_running(&self, number: u64) -> Option<(&Mutex<ProposerMachine>, usize)> {
+        let (numbers, machine) = self.running_batch.as_ref()?;
+        let index = numbers.binary_search(&number).ok()?;
+        Some((machine, index))
+    }
 }
 
 impl KeyQueues {
@@ -291,6 +298,9 @@ impl Drop for QueueTicket<'_> {
         if let Some(queue) = keys.queues.get_mut(&self.key) {
             queue.ticket_count -= 1;
             queue.remove_waiting(self.number);
+            if let Some((machine, index)) = queue.find_running(self.number) {
+                machine.lock().abandon_operation(index);
+            }
         }
         keys.remove_if_unused(&self.key);
     }

@@ -73,7 +73,7 @@ impl ProposerMachine {
         results: &ResultHistoryBuilder<'_, '_>,
         capacity_left: usize,
     ) -> Option<Verdict> {
-        if self.expired_operations.contains(&index) {
+        if self.expired_operations.contains(&index) || self.is_overtaken(index, state) {
             return Some(Verdict::Conflict);
         }
 

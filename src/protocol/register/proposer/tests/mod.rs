@@ -1,6 +1,7 @@
 //! Tests of the proposer, one for each rule and verdict. `tests/register` searches all
 //! interleavings.
 
+mod abandoned;
 mod batches;
 mod idempotency;
 mod silent_replicas;

@@ -1,0 +1,36 @@
+//! Operations whose client has left.
+
+use super::*;
+
+const STARTED_AT: Hlc = Hlc(5);
+
+#[test]
+fn abandoned_operation_is_skipped_only_if_the_key_was_written_since_its_batch_began() {
+    for (is_abandoned, row, expected) in [
+        (true, None, "applied 2 created true"),
+        (true, Some(v(5, 0)), "applied 2 created false"),
+        (true, Some(v(6, 0)), "conflict"),
+        (false, Some(v(6, 0)), "applied 2 created false"),
+    ] {
+        let mut machine = machine(1, Condition::default()).with_start_time(STARTED_AT);
+        if is_abandoned {
+            machine.abandon_operation(0);
+        }
+
+        let step = Replicas::holding([row; 3]).run(&mut machine, b(10), EVERYWHERE);
+
+        assert_eq!(outcome(&step), expected, "{row:?}");
+    }
+}
+
+#[test]
+fn abandoned_operation_completes_its_own_accepted_state() {
+    let mut replicas = Replicas::new(3);
+    let mut machine = machine(1, create()).with_start_time(STARTED_AT);
+    replicas.run(&mut machine, b(10), [ALL, &[1], &[]]);
+
+    machine.abandon_operation(0);
+    let step = replicas.run(&mut machine, b(20), EVERYWHERE);
+
+    assert_eq!(outcome(&step), "applied 2 created true");
+}
