@@ -3,13 +3,16 @@
 use std::time::Duration;
 
 use a3_protocol::peers::patience::PATIENCE;
-use a3_types::{Content, IdempotencyId, Level, NewContent, NodeNum, read_counter};
+use a3_types::{
+    Content, IdempotencyId, Level, NewContent, NodeNum, Refusal, ReplyError, read_counter,
+};
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::network::Cluster;
 use super::requests::{
-    ACCEPTOR, FALLBACK, NODES, PROPOSER, add, cluster_on_disks, default_deadline, increment, ms,
+    ACCEPTOR, FALLBACK, NODES, PROPOSER, REQUEST_TIMEOUT, add, assert_all_increments_count,
+    cluster_on_disks, default_deadline, increment, ms,
 };
 use crate::kv::request::{ConditionalPut, Get, Outcome, Put, ReadPurpose, Write};
 
@@ -114,4 +117,30 @@ async fn abandoned_write_is_applied_once_if_nothing_overtakes_it() {
     add(&cluster, FALLBACK, Some(REQUEST)).await.unwrap();
 
     assert_eq!(final_count(&cluster).await, Some(1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn full_disk_of_two_copies_fails_an_increment_without_patience() {
+    for full in [PROPOSER, ACCEPTOR] {
+        let cluster = cluster_on_disks(2, 0).await;
+        cluster.fill_disk(full);
+        let started_at = Instant::now();
+
+        let failure = add(&cluster, FALLBACK, Some(REQUEST)).await.unwrap_err();
+
+        assert!(started_at.elapsed() <= REQUEST_TIMEOUT, "{:?}", started_at.elapsed());
+        assert_eq!(failure.failed, [(full, ReplyError::Refused(Refusal::DiskFull))]);
+        cluster.stop();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn full_disk_of_three_copies_leaves_patience_for_the_slow_majority() {
+    for full in NODES {
+        let cluster = cluster_on_disks(3, 250).await;
+        cluster.fill_disk(full);
+
+        assert_all_increments_count(&cluster).await;
+        cluster.stop();
+    }
 }

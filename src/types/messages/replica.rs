@@ -273,6 +273,14 @@ impl ReplyError {
         }
     }
 
+    /// Whether the replica refused for a reason that does not pass within a request's timeout.
+    pub fn is_lasting_refusal(&self) -> bool {
+        match self {
+            Self::Refused(Refusal::Overloaded | Refusal::NotReady) => false,
+            error => matches!(error, Self::Refused(_)),
+        }
+    }
+
     /// Whether the replica has no space on its disk for the value.
     pub fn lacks_space(&self) -> bool {
         matches!(self, Self::Refused(Refusal::DiskFull | Refusal::PrefixFull))

@@ -578,3 +578,30 @@ fn accept_is_not_applied_only_if_every_replica_has_rejected_it() {
         assert_eq!(outcome(&ProposerStep::Done(machine.give_up())), verdict);
     }
 }
+
+#[test]
+fn only_lasting_refusals_by_a_majority_rule_out_waiting() {
+    use Refusal::{DiskFull, NotReady, Overloaded, WritesStopped};
+    let refused = |refusal| Ok(ReplicaReply::Refused(refusal));
+
+    for (second, third, is_refused) in [
+        (refused(DiskFull), refused(WritesStopped), true),
+        (refused(DiskFull), Err(PeerError::TimedOut), false),
+        (refused(DiskFull), refused(Overloaded), false),
+        (refused(DiskFull), refused(NotReady), false),
+    ] {
+        let mut machine = machine(1, create());
+        let all_up = |_| Reachability::Reachable;
+        let step = machine.prepare(b(10), b(11), &all_up);
+        let ProposerStep::Send { request, .. } = step else { panic!("{step:?}") };
+        for node in [1, 2] {
+            machine.on_reply(NodeNum(node), Replicas::new(3).handle(node, &request), NOW, &all_up);
+        }
+
+        machine.on_reply(NodeNum(1), Ok(ReplicaReply::Accepted), NOW, &all_up);
+        machine.on_reply(NodeNum(2), second, NOW, &all_up);
+        machine.on_reply(NodeNum(3), third.clone(), NOW, &all_up);
+
+        assert_eq!(machine.is_refused(), is_refused, "{third:?}");
+    }
+}
