@@ -6,7 +6,8 @@
 //!
 //! Invariants:
 //! - A node that was not started by `a3 dev` uses the real network and clock directly.
-//! - Each request gets exactly one result. A lost message causes a timeout at the deadline.
+//! - Each request gets exactly one result. A lost message causes a timeout at the deadline, or
+//!   `Lost` if its link heals before then.
 //! - As on the real network, `Unreachable` means that the request was never sent.
 
 use std::collections::BTreeMap;
@@ -23,6 +24,7 @@ use a3_storage::SqliteStore;
 use a3_types::{DiskFault, InstanceId, NodeNum};
 use futures_util::future::BoxFuture;
 use parking_lot::{Mutex, RwLock};
+use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use crate::system::SystemClock;
@@ -36,6 +38,7 @@ pub struct InjectedFaults {
     me: NodeNum,
     started_at: Instant,
     network: RwLock<NetworkFaults<NodeNum>>,
+    network_changed: Notify,
     /// Maps mesh addresses to nodes, because gossip identifies its recipient only by address.
     nodes_by_address: RwLock<BTreeMap<String, NodeNum>>,
     clock_offset_ms: AtomicI64,
@@ -54,6 +57,7 @@ impl InjectedFaults {
             me,
             started_at: Instant::now(),
             network: RwLock::default(),
+            network_changed: Notify::new(),
             nodes_by_address: RwLock::default(),
             clock_offset_ms: AtomicI64::new(0),
             disk: Mutex::default(),
@@ -64,6 +68,7 @@ impl InjectedFaults {
     pub fn set(&self, faults: &FaultSet, addresses: BTreeMap<String, NodeNum>) {
         *self.nodes_by_address.write() = addresses;
         self.network.write().set_faults(faults, self.started_at.elapsed());
+        self.network_changed.notify_waiters();
         self.clock_offset_ms.store(faults.clock_offset_ms(self.me), Ordering::Relaxed);
 
         // Update the store only if the disk fault has changed. A node that is shutting down clears
@@ -93,18 +98,41 @@ impl InjectedFaults {
         self.network.read().is_disconnected(self.me, peer, self.started_at.elapsed())
     }
 
-    /// Simulates the network delay of a message to or from `peer`. Never returns if an injected
-    /// fault drops the message.
-    async fn wait_for_delivery(&self, peer: NodeNum) {
-        if let MessageFate::Late(delay) = self.message_fate(peer) {
-            if !delay.is_zero() {
-                sleep(delay).await;
+    /// Simulates the trip of a message that is sent to or from `peer` now.
+    ///
+    /// If a fault drops the message, the error comes once the link has healed, as it would for a
+    /// broken connection. Otherwise a request would keep waiting for a node that answers probes.
+    fn wait_for_delivery(
+        self: &Arc<Self>,
+        peer: NodeNum,
+    ) -> impl Future<Output = Result<(), PeerError>> + use<> {
+        let faults = Arc::clone(self);
+        let fate = self.message_fate(peer);
+
+        async move {
+            if let MessageFate::Late(delay) = fate {
+                if !delay.is_zero() {
+                    sleep(delay).await;
+                }
+                if faults.message_fate(peer) != MessageFate::Lost {
+                    return Ok(());
+                }
             }
+
+            faults.wait_until_healed(peer).await;
+            Err(PeerError::Lost)
+        }
+    }
+
+    async fn wait_until_healed(&self, peer: NodeNum) {
+        loop {
+            // Subscribe before checking, so that a change right after the check is not missed.
+            let changed = self.network_changed.notified();
             if self.message_fate(peer) != MessageFate::Lost {
                 return;
             }
+            changed.await;
         }
-        std::future::pending().await
     }
 }
 
@@ -163,16 +191,23 @@ impl Peers for FaultyPeers {
             return self.inner.send(to, call, ReplyTo::new(pending, 0));
         }
 
+        // Extend the deadline, so that a delayed request is delivered even if its sender has
+        // stopped waiting.
+        let extended_deadline = match fate {
+            MessageFate::Late(delay) => deadline + delay,
+            MessageFate::Lost => deadline,
+        };
+        let trip = self.faults.wait_for_delivery(to);
         let real = Arc::clone(&self.inner);
         self.spawn.spawn(Box::pin(async move {
             let delivery = async {
-                let MessageFate::Late(delay) = fate else { return };
-                sleep(delay).await;
-                if pending.faults.message_fate(to) != MessageFate::Lost {
-                    // Extend the deadline, so that a delayed request is delivered even if its
-                    // sender has stopped waiting.
-                    let call = ReplicaCall { deadline: Some(deadline + delay), ..call };
-                    real.send(to, call, ReplyTo::new(pending.clone(), 0));
+                match timeout_at(extended_deadline, trip).await {
+                    Ok(Ok(())) => {
+                        let call = ReplicaCall { deadline: Some(extended_deadline), ..call };
+                        real.send(to, call, ReplyTo::new(pending.clone(), 0));
+                    }
+                    Ok(Err(lost)) => pending.deliver(0, Err(lost)),
+                    Err(_) => {}
                 }
             };
             let timeout = async {
@@ -205,9 +240,9 @@ impl Peers for FaultyPeers {
             if faults.is_disconnected(peer) {
                 return Err(PeerError::Unreachable);
             }
-            faults.wait_for_delivery(peer).await;
+            faults.wait_for_delivery(peer).await?;
             let reply = real.call(to, request, deadline).await;
-            faults.wait_for_delivery(peer).await;
+            faults.wait_for_delivery(peer).await?;
             reply
         };
 
@@ -252,11 +287,11 @@ impl Inbox for PendingReply {
             return reply_to.send(reply);
         }
 
-        let faults = Arc::clone(&self.faults);
-        let Self { from, deadline, .. } = *self;
+        let trip = self.faults.wait_for_delivery(self.from);
+        let deadline = self.deadline;
         self.spawn.spawn(Box::pin(async move {
-            let arrived = timeout_at(deadline, faults.wait_for_delivery(from)).await;
-            reply_to.send(arrived.map_or(Err(PeerError::TimedOut), |()| reply));
+            let arrival = timeout_at(deadline, trip).await.unwrap_or(Err(PeerError::TimedOut));
+            reply_to.send(arrival.and(reply));
         }));
     }
 }
@@ -387,6 +422,26 @@ mod tests {
         let mut healed = link.send();
         assert_eq!(link.reply(), 1);
         assert!(healed.try_recv().unwrap().is_ok());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn messages_that_a_cut_dropped_are_reported_as_lost_when_it_heals() {
+        let link = Link::new();
+        let mut unanswered = link.send();
+        link.set(|faults| faults.cut(ME, PEER));
+        let mut undelivered = link.send();
+        assert_eq!(link.reply(), 1);
+
+        let heal = async {
+            sleep(SECOND / 2).await;
+            link.set(|_| ());
+        };
+        let (call, ()) = tokio::join!(link.call(), heal);
+
+        assert_eq!(call, (PeerError::Lost, 500));
+        assert_eq!(unanswered.recv().await, Some(Err(PeerError::Lost)));
+        assert_eq!(undelivered.recv().await, Some(Err(PeerError::Lost)));
+        assert_eq!(link.reply(), 0, "a dropped request never arrives");
     }
 
     #[tokio::test(start_paused = true)]
