@@ -3,6 +3,7 @@
 import contextlib
 import pathlib
 import tempfile
+import threading
 from collections.abc import Iterator
 from dataclasses import dataclass
 
@@ -32,6 +33,28 @@ class Disk:
         for node in cluster.nodes:
             node.settings["SLOW_FREEZE_FILE"] = f"{node.data}.frozen"
         return cluster
+
+
+class DevDisks:
+    """The disks of the nodes of `a3 dev`, whose speeds can change separately while the nodes run."""
+
+    def __init__(self) -> None:
+        self._directory = pathlib.Path(tempfile.mkdtemp())
+        self.variables = {**Disk(0).variables(), "SLOW_DELAY_DIR": str(self._directory)}
+
+    def set_sync_ms(self, sync_ms: int, *nodes: int) -> None:
+        for node in nodes:
+            with open(self._directory / str(node), "ab") as file:
+                file.truncate(sync_ms)
+
+    @contextlib.contextmanager
+    def stall(self, stall_ms: int, *nodes: int) -> Iterator[None]:
+        """Makes syncs hang for this long from now on. Leaving the block waits for the end of the stall."""
+        self.set_sync_ms(stall_ms, *nodes)
+        recovery = threading.Timer(stall_ms / 1000, self.set_sync_ms, [0, *nodes])
+        recovery.start()
+        yield
+        recovery.join()
 
 
 @contextlib.contextmanager
