@@ -18,8 +18,8 @@ pub struct MemoryPlan {
     pub connections: usize,
     /// The maximum number of concurrent requests.
     pub requests: usize,
-    /// The maximum number of concurrent single-key operations. Batch requests are counted
-    /// separately, against the same maximum.
+    /// The maximum number of concurrent single-key operations. Reads, writes and batches are
+    /// counted separately, each against this maximum.
     pub operations: usize,
     /// The maximum number of listing pages that are built concurrently.
     pub pages: usize,

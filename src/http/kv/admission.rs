@@ -3,6 +3,9 @@
 //! Without a limit, overload would slow every operation down until they all timed out, wasting the
 //! work spent on them. Instead, excess requests wait in a queue, and any that wait too long are
 //! rejected before they start. The default timeout only begins once the permit is granted.
+//!
+//! Reads, writes and batches have separate permits, so that writes that wait for a slow disk cannot
+//! keep a read from starting.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -28,7 +31,8 @@ pub(super) const LARGE_TRANSFER_ADMISSION_TIMEOUT: Duration = Duration::from_sec
 
 #[derive(Debug)]
 pub(in crate::http) struct AdmissionControl {
-    operation_limit: Arc<SharedLimit>,
+    read_limit: Arc<SharedLimit>,
+    write_limit: Arc<SharedLimit>,
     batch_operation_limit: Arc<SharedLimit>,
     write_bytes_limit: Arc<SharedLimit>,
     /// How long a large batch may keep its bytes reserved.
@@ -69,7 +73,8 @@ impl AdmissionControl {
     pub(in crate::http) fn new(options: &Options) -> Self {
         let extra_bytes = options.value_bytes_max.saturating_sub(DEFAULT_VALUE_BYTES_MAX);
         Self {
-            operation_limit: SharedLimit::new(options.memory.operations),
+            read_limit: SharedLimit::new(options.memory.operations),
+            write_limit: SharedLimit::new(options.memory.operations),
             batch_operation_limit: SharedLimit::new(options.memory.operations),
             write_bytes_limit: SharedLimit::new(options.memory.writing_bytes),
             batch_hold_time: options.request_timeout + transfer_time(extra_bytes),
@@ -79,14 +84,15 @@ impl AdmissionControl {
     /// Returns the limit that counts a request's operations, and their number.
     fn operations_of(&self, scope: Scope<'_>) -> Option<(&Arc<SharedLimit>, usize)> {
         match scope {
+            Scope::Read { .. } | Scope::Lookup => Some((&self.read_limit, 1)),
             Scope::Write { bytes, .. } if bytes > SMALL_VALUE_BYTES_MAX => None,
+            Scope::Write { .. } => Some((&self.write_limit, 1)),
             // Estimate the number from the body's size. Parsing the batch now would tie up more
             // memory during the wait for a permit.
             Scope::Batch { bytes } => {
                 let concurrency = (bytes / OPERATION_BYTES_MIN).clamp(1, CONCURRENT_KEYS);
                 Some((&self.batch_operation_limit, concurrency))
             }
-            _ => Some((&self.operation_limit, 1)),
         }
     }
 
@@ -152,4 +158,28 @@ async fn reserve(
 
 pub(super) fn no_permit_problem() -> Problem {
     Problem::new(Code::Overloaded, "the request waited too long in the queue; try again later")
+}
+
+#[cfg(test)]
+mod tests {
+    use a3_types::Key;
+
+    use super::*;
+
+    #[test]
+    fn read_is_admitted_while_writes_hold_all_their_permits() {
+        let admission = AdmissionControl::new(&Options::default());
+        let client = Requester::default();
+        let key = &Key::new("k").unwrap();
+        let try_admit = |scope| {
+            let (limit, count) = admission.operations_of(scope)?;
+            limit.try_take(&client, count)
+        };
+
+        let write = Scope::Write { key, level: Level::Linearizable, bytes: 1 };
+        let writes: Vec<_> = std::iter::from_fn(|| try_admit(write)).collect();
+
+        assert!(!writes.is_empty());
+        assert!(try_admit(Scope::Read { key, level: Level::Quorum }).is_some());
+    }
 }
