@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use a3_ports::{Backup, BackupError};
-use a3_protocol::peers::patience::Timeout;
+use a3_protocol::peers::patience::{Silence, Timeout};
 use a3_protocol::topology::change::TopologyRequest;
 use a3_types::{Degradation, Epoch, InstanceId, Key, Level, NodeNum, Topology};
 use bytes::Bytes;
@@ -129,6 +129,11 @@ impl Node {
         let me = self.parts.me;
         let best = *candidates.first()?;
         Some((me, if health.round_trip(best).is_nearby() { best } else { me }))
+    }
+
+    /// Returns the nodes among these that a request has no patience for, and why.
+    pub fn silent_among(&self, nodes: impl Iterator<Item = NodeNum>) -> Vec<(NodeNum, Silence)> {
+        self.parts.health.silent_among(nodes)
     }
 
     /// Returns a page of keys in order; see [`Lister::list_page`].

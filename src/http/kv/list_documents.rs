@@ -4,7 +4,6 @@ use std::borrow::Cow;
 
 use a3_node::kv::request::FailureKind;
 use a3_node::listing::{KeyPage, ListedKey, ListingFailure};
-use a3_protocol::peers::patience::Timeout;
 use a3_types::{Slot, SlotSet, text};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -13,7 +12,7 @@ use serde::Serialize;
 
 use super::admission::no_permit_problem;
 use crate::http::problem::{Code, Problem};
-use crate::http::response::failure::timeout_advice;
+use crate::http::response::wait::Wait;
 use crate::rest::encode_key;
 use crate::rest::records::{CommonPrefixBody, ItemBody, ListingEndBody, PageBody};
 
@@ -81,7 +80,7 @@ impl ListingEndBody {
     }
 }
 
-pub(super) fn to_problem(failure: ListingFailure, timeout: Timeout) -> Problem {
+pub(super) fn to_problem(failure: ListingFailure, wait: &Wait) -> Problem {
     let ListingFailure { kind, slots, failed } = failure;
     let code = match kind {
         FailureKind::NotReady => return Problem::new(Code::NotReady, kind.to_string()),
@@ -92,7 +91,7 @@ pub(super) fn to_problem(failure: ListingFailure, timeout: Timeout) -> Problem {
 
     let slots = slot_names(slots);
     let detail = match slots.len() {
-        0 => format!("{kind}: timed out before any keys were listed. {}", timeout_advice(timeout)),
+        0 => format!("{kind}: timed out before any keys were listed. {}", wait.advice()),
         Slot::COUNT => format!("{kind}: no slot has a quorum of replicas available"),
         count => format!(
             "{kind}: {count} of 256 slots lack a quorum of replicas; use GET /kv?partial=true to \

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use a3_node::kv::request::{Get, ReadPurpose, ReadResult};
+use a3_node::kv::request::{Failure, Get, ReadPurpose, ReadResult};
 use a3_protocol::peers::patience::Timeout;
 use a3_types::{Key, Level};
 use axum::body::HttpBody as _;
@@ -24,6 +24,7 @@ use crate::http::request::key::key_from_path;
 use crate::http::request::shares::Requester;
 use crate::http::response::budget::estimated_json_bytes;
 use crate::http::response::failure::{FailedOperation, failure_problem};
+use crate::http::response::wait::Wait;
 use crate::http::server::access::LongPollResponse;
 use crate::http::{ApiState, response};
 
@@ -152,7 +153,7 @@ async fn long_poll(
     // Boxed to keep the futures of ordinary reads small.
     let found = Box::pin(api.node.long_poll(get, timeout, is_change, now + wait)).await;
     recording.end_read(found.as_ref());
-    found.map_err(|failure| failure_problem(FailedOperation::Read, failure, Some(timeout)))
+    found.map_err(|failure| read_problem(api, failure, timeout))
 }
 
 /// Reads a key for a handler's own use, without reserving memory for a response.
@@ -190,5 +191,10 @@ async fn read_with_permit(
     let recording = RecordedOperation::begin_read(api, &get);
     let found = api.node.get_patiently(get, timeout.patience, begin_wait).await;
     recording.end_read(found.as_ref());
-    found.map_err(|failure| failure_problem(FailedOperation::Read, failure, Some(timeout)))
+    found.map_err(|failure| read_problem(api, failure, timeout))
+}
+
+fn read_problem(api: &ApiState, failure: Failure, timeout: Timeout) -> Problem {
+    let wait = Wait::before(&failure, timeout, &api.node);
+    failure_problem(FailedOperation::Read, failure, Some(&wait))
 }

@@ -45,6 +45,7 @@ use crate::http::request::query::{Query, parameters};
 use crate::http::request::shares::Requester;
 use crate::http::response::documents::ValueBytes;
 use crate::http::response::failure::{FailedOperation, condition_failed, failure_problem};
+use crate::http::response::wait::Wait;
 use crate::http::{Api, ApiState, response};
 use crate::rest::records::ReceiptBody;
 
@@ -307,7 +308,10 @@ impl<'a> TerraformState<'a> {
         {
             Ok(receipt) => Ok(Some(receipt)),
             Err(Failure { kind: FailureKind::ConditionFailed, .. }) => Ok(None),
-            Err(failure) => Err(failure_problem(FailedOperation::Write, failure, Some(timeout))),
+            Err(failure) => {
+                let wait = Wait::before(&failure, timeout, &self.api.node);
+                Err(failure_problem(FailedOperation::Write, failure, Some(&wait)))
+            }
         }
     }
 }

@@ -25,6 +25,7 @@ use crate::http::request::conditions::{WriteConditions, prefers_representation};
 use crate::http::request::deadline::attempt_deadline;
 use crate::http::request::shares::Requester;
 use crate::http::response::budget::ResponseMemory;
+use crate::http::response::wait::Wait;
 use crate::http::{ApiState, response};
 
 /// A parsed write, from either a standalone request or a batch.
@@ -81,23 +82,19 @@ impl WriteRequest<'_> {
                 kind: FailureKind::Unfit { error: UpdateError::NotJson, expires_at_ms },
                 ..
             }) if needs_object => Ok(response::not_an_object_response(expires_at_ms)),
-            Err(mut failure) if prefers_representation(&parts.headers) => {
-                let memory =
-                    Box::pin(include_current_value(api, &client, &key, &mut failure)).await;
-                let response = response::failed_write_response(
-                    &parts.headers,
-                    failure,
-                    timeout,
-                    api.node.now_lower_bound_ms(),
-                );
+            Err(mut failure) => {
+                let wait = Wait::before(&failure, timeout, &api.node);
+                let mut memory = ResponseMemory::default();
+                if prefers_representation(&parts.headers) {
+                    memory =
+                        Box::pin(include_current_value(api, &client, &key, &mut failure)).await;
+                }
+
+                let now_ms = api.node.now_lower_bound_ms();
+                let response =
+                    response::failed_write_response(&parts.headers, failure, &wait, now_ms);
                 Ok(memory.attach_to(response).await)
             }
-            Err(failure) => Ok(response::failed_write_response(
-                &parts.headers,
-                failure,
-                timeout,
-                api.node.now_lower_bound_ms(),
-            )),
         }
     }
 

@@ -1,11 +1,10 @@
 //! Explains failed reads and writes to the client by converting them to problems.
 
 use a3_node::kv::request::{Failure, FailureKind, Outcome};
-use a3_protocol::peers::patience::Timeout;
 use a3_protocol::topology::ring::Placement;
-use a3_types::units::format_duration;
-use a3_types::{Level, NodeNum, PeerError, Refusal, ReplyError, UpdateError, Version};
+use a3_types::{Degradation, Level, NodeNum, PeerError, Refusal, ReplyError, UpdateError, Version};
 
+use super::wait::{TIMEOUT_ADVICE, Wait, is_late};
 use crate::http::problem::{Code, Problem};
 
 /// Advice for a request that failed because the key has only two replicas and one of them is down.
@@ -17,11 +16,7 @@ const THIRD_COPY_ADVICE: &str = "Conditional writes, linearizable requests and r
 const PREFIX_FULL_ADVICE: &str = "Disk usage has reached the PREFIX_DISK_MAX limit for this key. \
     Delete keys or raise the limit. To see what is using the space, run: a3 du";
 
-/// Advice for a request that ran out of time although no replica has failed.
-const TIMEOUT_ADVICE: &str = "If the nodes are slow, give this request a \
-    longer ?timeout= (--timeout in the CLI). Without one, the nodes' REQUEST_TIMEOUT applies";
-
-/// The same for an import, which has no timeout parameter.
+/// Advice for an import that ran out of time. It has no timeout parameter.
 const IMPORT_TIMEOUT_ADVICE: &str =
     "If the nodes are slow, raise their REQUEST_TIMEOUT, for example to 30s";
 
@@ -36,33 +31,23 @@ pub(in crate::http) enum FailedOperation {
     Import,
 }
 
-/// Says which timeout applied to a request that ran out of time, and how to get a longer one.
-pub(in crate::http) fn timeout_advice(Timeout { duration, patience }: Timeout) -> String {
-    let mut applied = format_duration(duration);
-    if !patience.is_zero() {
-        applied += &format!(", plus up to {} for nodes that are alive", format_duration(patience));
-    }
-    format!("{TIMEOUT_ADVICE}. The timeout was {applied}")
-}
-
 /// Converts a failure to a problem. If a write has no recorded outcome, it is reported as unknown,
-/// which is always safe. `timeout` is the one that applied, if the operation had its own.
+/// which is always safe. `wait` is given if the operation had its own timeout.
 pub(in crate::http) fn failure_problem(
     operation: FailedOperation,
     failure: Failure,
-    timeout: Option<Timeout>,
+    wait: Option<&Wait>,
 ) -> Problem {
-    let advice = &match (operation, timeout) {
+    let advice = &match (operation, wait) {
         (FailedOperation::Import, _) => IMPORT_TIMEOUT_ADVICE.to_owned(),
-        (_, Some(timeout)) => timeout_advice(timeout),
+        (_, Some(wait)) => wait.advice(),
         (_, None) => TIMEOUT_ADVICE.to_owned(),
     };
+    let explanation = || explain_shortage(&blame_frozen_disks(&failure, wait), advice);
 
     let problem = match failure.kind {
-        FailureKind::Unavailable => {
-            Problem::new(Code::Unavailable, explain_shortage(&failure, advice))
-        }
-        FailureKind::TimedOut => Problem::new(Code::TimedOut, explain_shortage(&failure, advice)),
+        FailureKind::Unavailable => Problem::new(Code::Unavailable, explanation()),
+        FailureKind::TimedOut => Problem::new(Code::TimedOut, explanation()),
         FailureKind::DiskFull => Problem::new(Code::DiskFull, describe_shortage(&failure)),
         FailureKind::ClockSkew { .. } => Problem::new(Code::ClockSkew, failure.kind.to_string()),
         FailureKind::NotReady => Problem::new(Code::NotReady, failure.kind.to_string()),
@@ -122,6 +107,17 @@ pub(in crate::http) fn condition_failed(version: Option<&Version>) -> Problem {
     Problem::new(Code::PreconditionFailed, detail)
 }
 
+/// Treats a request that hangs on a frozen disk like the later ones, which the node refuses.
+fn blame_frozen_disks(failure: &Failure, wait: Option<&Wait>) -> Failure {
+    let mut failure = failure.clone();
+    for (node, error) in &mut failure.failed {
+        if wait.is_some_and(|wait| wait.has_frozen_disk(*node)) {
+            *error = ReplyError::Refused(Refusal::WritesStopped);
+        }
+    }
+    failure
+}
+
 /// Like [`describe_shortage`], but also suggests a longer timeout if that could have helped.
 fn explain_shortage(failure: &Failure, advice: &str) -> String {
     let description = describe_shortage(failure);
@@ -131,9 +127,6 @@ fn explain_shortage(failure: &Failure, advice: &str) -> String {
 /// Whether some replicas were merely late, and enough remain without those that really failed.
 fn could_succeed_later(failure: &Failure) -> bool {
     let Failure { failed, level, placement: Some(placement), .. } = failure else { return false };
-    let is_late = |error: &ReplyError| {
-        matches!(error, ReplyError::NoReply | ReplyError::Peer(PeerError::TimedOut))
-    };
     let is_usable = |node| failed.iter().all(|(other, error)| *other != node || is_late(error));
 
     failed.iter().any(|(_, error)| is_late(error)) && placement.meets(*level, is_usable)
@@ -180,15 +173,20 @@ fn describe_shortage(failure: &Failure) -> String {
     // Do not reword this message: version 0.4.0 of the Python client matches its text.
     let mut text =
         format!("{available} of {total} {set_name}replicas {state}, {subject} needs {quorum}");
+    let disk_faults = || failed_home_replicas(failure, placement).filter_map(describe_disk_fault);
+    for fault in disk_faults() {
+        text.push_str(&format!("; {fault}"));
+    }
     for (fallback, error) in failed.iter().filter(|(node, _)| !placement.is_home(*node)) {
         if let ReplyError::Refused(refusal) = error {
             text.push_str(&format!("; the fallback {fallback} rejected the hint: {refusal}"));
         }
     }
 
+    let is_replica_lost = errors().any(is_unreachable) || disk_faults().next().is_some();
     if is_moving {
         text.push_str(" (a topology change is moving the key)");
-    } else if *level == Level::Linearizable && total == 2 && errors().any(is_unreachable) {
+    } else if *level == Level::Linearizable && total == 2 && is_replica_lost {
         text.push_str(&format!(". {THIRD_COPY_ADVICE}"));
     }
     if errors().any(|error| *error == ReplyError::Refused(Refusal::PrefixFull)) {
@@ -237,6 +235,15 @@ fn failed_home_replicas<'a>(
     })
 }
 
+fn describe_disk_fault((node, error): &(NodeNum, ReplyError)) -> Option<String> {
+    let degradation = match error {
+        ReplyError::Refused(Refusal::DiskFull) => Degradation::DiskFull,
+        ReplyError::Refused(Refusal::WritesStopped) => Degradation::DiskFrozen,
+        _ => return None,
+    };
+    Some(degradation.describe(*node))
+}
+
 fn is_unreachable(error: &ReplyError) -> bool {
     matches!(error, ReplyError::Peer(PeerError::Unreachable | PeerError::Lost))
 }
@@ -254,6 +261,8 @@ fn outcome_of_rejection(outcome: Option<Outcome>) -> Outcome {
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
+
+    use a3_protocol::peers::patience::{PATIENCE, Silence, Timeout};
 
     use super::*;
 
@@ -335,6 +344,8 @@ mod tests {
             ReplyError::Peer(PeerError::Unreachable),
             ReplyError::Peer(PeerError::Lost),
             ReplyError::Peer(PeerError::TimedOut),
+            ReplyError::Refused(Refusal::DiskFull),
+            ReplyError::Refused(Refusal::WritesStopped),
         ];
         let reason = |text| {
             known
@@ -427,11 +438,57 @@ mod tests {
                 (Timeout::from(second / 2), "The timeout was 500ms"),
             ] {
                 let failure = failure(kind, Level::Linearizable, &[&[1, 2]], &["timed out"]);
-                let problem = failure_problem(FailedOperation::Write, failure, Some(timeout));
+                let problem =
+                    failure_problem(FailedOperation::Write, failure, Some(&timeout.into()));
 
                 let body: serde_json::Value = serde_json::from_slice(&problem.body("r")).unwrap();
                 assert!(body["detail"].as_str().unwrap().ends_with(ending), "{body}");
             }
+        }
+    }
+
+    fn detail_after_silence(failure: Failure, silent_nodes: Vec<(NodeNum, Silence)>) -> String {
+        let timeout = Timeout { duration: Duration::from_secs(1), patience: PATIENCE };
+        let wait = Wait { timeout, silent_nodes };
+        let problem = failure_problem(FailedOperation::Write, failure, Some(&wait));
+
+        let body: serde_json::Value = serde_json::from_slice(&problem.body("r")).unwrap();
+        body["detail"].as_str().unwrap().to_owned()
+    }
+
+    #[test]
+    fn timeout_without_patience_names_the_nodes_that_ignored_probes() {
+        let reasons = ["", "timed out", "timed out"];
+        let failure = failure(FailureKind::TimedOut, Level::Quorum, &[&[1, 2, 3]], &reasons);
+        let silent_nodes = [2, 3].map(|node| (NodeNum(node), Silence::IgnoredProbes));
+
+        let detail = detail_after_silence(failure, silent_nodes.to_vec());
+
+        assert!(detail.ends_with("because n2 and n3 ignored probes"), "{detail}");
+        assert!(!detail.contains("alive"), "{detail}");
+    }
+
+    #[test]
+    fn faulty_disk_of_two_copies_is_named_with_the_advice_about_a_third() {
+        let hanging = vec![(NodeNum(2), Silence::FrozenDisk)];
+        let frozen = "the disk of n2 does not finish its writes";
+
+        for (error, silent_nodes, cause) in [
+            (ReplyError::NoReply, hanging, frozen),
+            (ReplyError::Refused(Refusal::WritesStopped), Vec::new(), frozen),
+            (ReplyError::Refused(Refusal::DiskFull), Vec::new(), "the disk of n2 is full"),
+        ] {
+            let reasons = ["", &error.to_string()];
+            let failure =
+                failure(FailureKind::Unavailable, Level::Linearizable, &[&[1, 2]], &reasons);
+
+            assert_eq!(
+                detail_after_silence(failure, silent_nodes),
+                format!(
+                    "1 of 2 replicas can serve the request, this request needs 2; {cause}. \
+                     {THIRD_COPY_ADVICE}"
+                )
+            );
         }
     }
 

@@ -5,11 +5,11 @@ pub(super) mod date;
 pub(super) mod documents;
 pub(super) mod event_stream;
 pub(super) mod failure;
+pub(super) mod wait;
 
 use std::time::{Duration, UNIX_EPOCH};
 
 use a3_node::kv::request::{FailedCondition, Failure, FailureKind, Outcome, ReadResult, Receipt};
-use a3_protocol::peers::patience::Timeout;
 use a3_types::{Content, Key, Record, Version};
 use axum::body::Body;
 use axum::http::header::{
@@ -26,6 +26,7 @@ use super::request::etag::VersionHeaders;
 use super::request::range::requested_range;
 use crate::rest::records::{ReceiptBody, RecordBody};
 use failure::{FailedOperation, condition_failed, failure_problem};
+use wait::Wait;
 
 static A3_VERSION: HeaderName = HeaderName::from_static("a3-version");
 pub(super) static A3_STRICT: HeaderName = HeaderName::from_static("a3-strict");
@@ -174,12 +175,12 @@ pub(super) fn apply_range(
 pub(super) fn failed_write_response(
     request_headers: &HeaderMap,
     failure: Failure,
-    timeout: Timeout,
+    wait: &Wait,
     now_ms: u64,
 ) -> Response {
     let failed_condition = failure.failed_condition.clone();
     let kind = failure.kind;
-    let problem = failure_problem(FailedOperation::Write, failure, Some(timeout));
+    let problem = failure_problem(FailedOperation::Write, failure, Some(wait));
     let Some(failed_condition) = failed_condition else {
         let mut response = problem.into_response();
         if let FailureKind::Unfit { expires_at_ms, .. } = kind {
@@ -334,6 +335,7 @@ mod tests {
     use std::time::Duration;
 
     use a3_node::kv::request::Outcome;
+    use a3_protocol::peers::patience::Timeout;
     use a3_types::{ContentType, Hlc, Level, NodeNum, WriterId};
     use axum::http::header::RETRY_AFTER;
     use http_body_util::BodyExt as _;
@@ -394,7 +396,7 @@ mod tests {
             let (status, headers, body) = render(failed_write_response(
                 &preferring(prefers),
                 failed(version, record),
-                TIMEOUT,
+                &TIMEOUT.into(),
                 NOW_MS,
             ))
             .await;
@@ -422,7 +424,7 @@ mod tests {
         let (status, headers, body) = render(failed_write_response(
             &preferring(true),
             failed(Some(record().version), Some(record())),
-            TIMEOUT,
+            &TIMEOUT.into(),
             NOW_MS,
         ))
         .await;
@@ -447,7 +449,8 @@ mod tests {
         let failure =
             Failure { kind: FailureKind::Conflict, failed_condition: None, ..failed(None, None) };
         let (status, headers, body) =
-            render(failed_write_response(&preferring(true), failure, TIMEOUT, NOW_MS)).await;
+            render(failed_write_response(&preferring(true), failure, &TIMEOUT.into(), NOW_MS))
+                .await;
         assert_eq!((status.as_u16(), headers.get(ETAG)), (409, None));
         assert!(body.starts_with(br#"{"type":"/problems/conflict""#));
     }

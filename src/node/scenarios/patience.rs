@@ -17,6 +17,7 @@ use crate::kv::import::{self, ImportEntry, ImportLine, LineResult, SkipReason, W
 use crate::kv::request::{ConditionalPut, FailureKind};
 use crate::listing::ListRequest;
 use crate::shared::deadline::Deadline;
+use crate::trace::{self, Recorder};
 
 #[tokio::test(start_paused = true)]
 async fn contended_increments_succeed_on_slow_disks() {
@@ -65,6 +66,21 @@ async fn patience_ends_although_the_nodes_are_alive() {
 
     assert_eq!(failure.kind, FailureKind::TimedOut);
     assert_eq!(started_at.elapsed(), REQUEST_TIMEOUT + PATIENCE);
+}
+
+#[tokio::test(start_paused = true)]
+async fn trace_names_the_nodes_whose_silence_ended_patience() {
+    let cluster = cluster_on_disks(3, 0).await;
+    let recorder = Recorder::new(PROPOSER);
+    let recording = recorder.recording();
+    cluster.silence(PROPOSER);
+
+    let write = put(&cluster, PROPOSER, Level::Quorum);
+    trace::with_recorder(None, Some(recorder), write).await.unwrap_err();
+
+    let steps = recording.read().steps;
+    let note = &steps.iter().find(|step| step.label == "deadline").unwrap().detail;
+    assert!(note.ends_with("because n2 and n3 ignored probes"), "{note}");
 }
 
 #[tokio::test(start_paused = true)]

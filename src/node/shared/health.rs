@@ -3,7 +3,7 @@
 //! A single lock covers all peers. It is held for only a few nanoseconds, so per-peer locks would
 //! cost more than they save.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -11,7 +11,7 @@ use std::time::Duration;
 use a3_ports::Peers;
 use a3_protocol::peers::health::{PeerHealth, Reachability};
 use a3_protocol::peers::health_view::ClusterHealthView;
-use a3_protocol::peers::patience::SilenceDetector;
+use a3_protocol::peers::patience::{Silence, SilenceDetector};
 use a3_protocol::peers::round_trip::RoundTrip;
 use a3_types::{Degradation, NodeNum};
 use parking_lot::{Mutex, RwLock};
@@ -157,11 +157,34 @@ impl PeerHealthTable {
 
     /// Whether a request that has outlasted its timeout should stop waiting for the node's disk.
     pub(crate) fn is_silent(&self, node: NodeNum) -> bool {
+        self.silence_of(node).is_some()
+    }
+
+    /// Returns why the node is silent, or `None` if it is not.
+    fn silence_of(&self, node: NodeNum) -> Option<Silence> {
         let now = self.started_at.elapsed();
+        let detector = self.with_silence(node, |detector| *detector);
         // The view knows about this node's own disk, and those of releases up to 0.10.0.
-        self.view().has_degradation(node, Degradation::DiskFrozen)
-            || !self.peers.is_connected(node)
-            || self.with_silence(node, |silence| silence.is_silent(now))
+        let is_known_as_frozen = self.view().has_degradation(node, Degradation::DiskFrozen);
+
+        if detector.ignores_probes(now) {
+            Some(Silence::IgnoredProbes)
+        } else if !self.peers.is_connected(node) {
+            Some(Silence::Disconnected)
+        } else if is_known_as_frozen || detector.is_silent(now) {
+            Some(Silence::FrozenDisk)
+        } else {
+            None
+        }
+    }
+
+    /// Returns the silent ones among these nodes, in order and once each.
+    pub(crate) fn silent_among(
+        &self,
+        nodes: impl Iterator<Item = NodeNum>,
+    ) -> Vec<(NodeNum, Silence)> {
+        let nodes = BTreeSet::from_iter(nodes);
+        nodes.into_iter().filter_map(|node| Some((node, self.silence_of(node)?))).collect()
     }
 
     /// Like [`Self::is_silent`], but for a reply that the node can send without its disk.

@@ -10,7 +10,7 @@
 use std::ops::{Add, Sub};
 use std::time::Duration;
 
-use a3_types::ProposalTimeout;
+use a3_types::{Degradation, NodeNum, ProposalTimeout};
 
 /// How much longer than its default timeout a request waits for nodes that are not silent.
 pub const PATIENCE: Duration = Duration::from_secs(4);
@@ -91,6 +91,33 @@ impl<T: Copy + Ord + Add<Duration, Output = T> + Sub<Output = Duration>> Deadlin
     fn between(at: T, end: T) -> Self {
         Self { at, patience: end - at }
     }
+}
+
+/// Why a node is silent.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Silence {
+    IgnoredProbes,
+    Disconnected,
+    FrozenDisk,
+}
+
+/// Says why these nodes are silent, as in "n2 and n3 ignored probes".
+pub fn describe_silence(silent_nodes: &[(NodeNum, Silence)]) -> String {
+    let mut causes = Vec::new();
+    let mut ignoring_nodes = Vec::new();
+    for (node, silence) in silent_nodes {
+        match silence {
+            Silence::IgnoredProbes => ignoring_nodes.push(node.to_string()),
+            Silence::Disconnected => causes.push(format!("{node} is disconnected")),
+            Silence::FrozenDisk => causes.push(Degradation::DiskFrozen.describe(*node)),
+        }
+    }
+
+    if !ignoring_nodes.is_empty() {
+        causes.push(format!("{} ignored probes", ignoring_nodes.join(" and ")));
+    }
+    causes.join(", and ")
 }
 
 /// Tells from probes whether a peer is silent. All times must come from the same monotonic clock.

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use a3_ports::ReplicaResult;
+use a3_protocol::peers::patience::describe_silence;
 use a3_types::{NodeNum, TraceStepKind};
 use smallvec::SmallVec;
 use tokio::time::{Instant, timeout_at};
@@ -151,7 +152,7 @@ impl RequestsInFlight {
         let timed_out = self.take_timeouts(|at| has_passed || at <= now);
         if has_ended || (has_passed && timed_out.is_empty()) {
             if let Some(round) = inbox.round_recorder() {
-                round.recorder().record_note("deadline", "the request timed out");
+                round.recorder().record_note("deadline", &self.explain_timeout(has_ended, health));
             }
             return RequestEvent::DeadlinePassed;
         }
@@ -164,6 +165,14 @@ impl RequestsInFlight {
             }
         }
         RequestEvent::NodesTimedOut(timed_out)
+    }
+
+    fn explain_timeout(&self, has_ended: bool, health: &PeerHealthTable) -> String {
+        let silent_nodes = health.silent_among(self.pending.iter().map(|request| request.node));
+        if has_ended || silent_nodes.is_empty() {
+            return "the request timed out".to_owned();
+        }
+        format!("the request timed out, and gave up because {}", describe_silence(&silent_nodes))
     }
 
     fn awaits_only_silent_nodes(&self, health: &PeerHealthTable) -> bool {
