@@ -4,7 +4,7 @@ use a3_node::kv::request::{Failure, FailureKind, Outcome};
 use a3_protocol::topology::ring::Placement;
 use a3_types::{Degradation, Level, NodeNum, PeerError, Refusal, ReplyError, UpdateError, Version};
 
-use super::wait::{TIMEOUT_ADVICE, Wait, is_late};
+use super::wait::{TIMEOUT_ADVICE, Wait};
 use crate::http::problem::{Code, Problem};
 
 /// Advice for a request that failed because the key has only two replicas and one of them is down.
@@ -43,11 +43,12 @@ pub(in crate::http) fn failure_problem(
         (_, Some(wait)) => wait.advice(),
         (_, None) => TIMEOUT_ADVICE.to_owned(),
     };
-    let explanation = || explain_shortage(&blame_frozen_disks(&failure, wait), advice);
 
     let problem = match failure.kind {
-        FailureKind::Unavailable => Problem::new(Code::Unavailable, explanation()),
-        FailureKind::TimedOut => Problem::new(Code::TimedOut, explanation()),
+        FailureKind::Unavailable => {
+            Problem::new(Code::Unavailable, explain_shortage(&failure, advice))
+        }
+        FailureKind::TimedOut => Problem::new(Code::TimedOut, explain_shortage(&failure, advice)),
         FailureKind::DiskFull => Problem::new(Code::DiskFull, describe_shortage(&failure)),
         FailureKind::ClockSkew { .. } => Problem::new(Code::ClockSkew, failure.kind.to_string()),
         FailureKind::NotReady => Problem::new(Code::NotReady, failure.kind.to_string()),
@@ -107,17 +108,6 @@ pub(in crate::http) fn condition_failed(version: Option<&Version>) -> Problem {
     Problem::new(Code::PreconditionFailed, detail)
 }
 
-/// Treats a request that hangs on a frozen disk like the later ones, which the node refuses.
-fn blame_frozen_disks(failure: &Failure, wait: Option<&Wait>) -> Failure {
-    let mut failure = failure.clone();
-    for (node, error) in &mut failure.failed {
-        if wait.is_some_and(|wait| wait.has_frozen_disk(*node)) {
-            *error = ReplyError::Refused(Refusal::WritesStopped);
-        }
-    }
-    failure
-}
-
 /// Like [`describe_shortage`], but also suggests a longer timeout if that could have helped.
 fn explain_shortage(failure: &Failure, advice: &str) -> String {
     let description = describe_shortage(failure);
@@ -127,9 +117,9 @@ fn explain_shortage(failure: &Failure, advice: &str) -> String {
 /// Whether some replicas were merely late, and enough remain without those that really failed.
 fn could_succeed_later(failure: &Failure) -> bool {
     let Failure { failed, level, placement: Some(placement), .. } = failure else { return false };
-    let is_usable = |node| failed.iter().all(|(other, error)| *other != node || is_late(error));
+    let is_usable = |node| failed.iter().all(|(other, error)| *other != node || error.is_late());
 
-    failed.iter().any(|(_, error)| is_late(error)) && placement.meets(*level, is_usable)
+    failed.iter().any(|(_, error)| error.is_late()) && placement.meets(*level, is_usable)
 }
 
 /// Explains why too few replicas took part in an operation, and what can be done about it.
@@ -447,43 +437,32 @@ mod tests {
         }
     }
 
-    fn detail_after_silence(failure: Failure, silent_nodes: Vec<(NodeNum, Silence)>) -> String {
-        let timeout = Timeout { duration: Duration::from_secs(1), patience: PATIENCE };
-        let wait = Wait { timeout, silent_nodes };
-        let problem = failure_problem(FailedOperation::Write, failure, Some(&wait));
-
-        let body: serde_json::Value = serde_json::from_slice(&problem.body("r")).unwrap();
-        body["detail"].as_str().unwrap().to_owned()
-    }
-
     #[test]
     fn timeout_without_patience_names_the_nodes_that_ignored_probes() {
         let reasons = ["", "timed out", "timed out"];
         let failure = failure(FailureKind::TimedOut, Level::Quorum, &[&[1, 2, 3]], &reasons);
         let silent_nodes = [2, 3].map(|node| (NodeNum(node), Silence::IgnoredProbes));
+        let timeout = Timeout { duration: Duration::from_secs(1), patience: PATIENCE };
+        let wait = Wait { timeout, silent_nodes: silent_nodes.to_vec() };
 
-        let detail = detail_after_silence(failure, silent_nodes.to_vec());
+        let problem = failure_problem(FailedOperation::Write, failure, Some(&wait));
 
+        let body: serde_json::Value = serde_json::from_slice(&problem.body("r")).unwrap();
+        let detail = body["detail"].as_str().unwrap();
         assert!(detail.ends_with("because n2 and n3 ignored probes"), "{detail}");
         assert!(!detail.contains("alive"), "{detail}");
     }
 
     #[test]
     fn faulty_disk_of_two_copies_is_named_with_the_advice_about_a_third() {
-        let hanging = vec![(NodeNum(2), Silence::FrozenDisk)];
-        let frozen = "the disk of n2 does not finish its writes";
-
-        for (error, silent_nodes, cause) in [
-            (ReplyError::NoReply, hanging, frozen),
-            (ReplyError::Refused(Refusal::WritesStopped), Vec::new(), frozen),
-            (ReplyError::Refused(Refusal::DiskFull), Vec::new(), "the disk of n2 is full"),
+        for (refusal, cause) in [
+            (Refusal::WritesStopped, "the disk of n2 does not finish its writes"),
+            (Refusal::DiskFull, "the disk of n2 is full"),
         ] {
-            let reasons = ["", &error.to_string()];
-            let failure =
-                failure(FailureKind::Unavailable, Level::Linearizable, &[&[1, 2]], &reasons);
+            let reasons = ["", &refusal.to_string()];
 
             assert_eq!(
-                detail_after_silence(failure, silent_nodes),
+                detail(FailureKind::Unavailable, Level::Linearizable, &[&[1, 2]], &reasons),
                 format!(
                     "1 of 2 replicas can serve the request, this request needs 2; {cause}. \
                      {THIRD_COPY_ADVICE}"

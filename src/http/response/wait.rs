@@ -3,8 +3,8 @@
 use a3_node::Node;
 use a3_node::kv::request::Failure;
 use a3_protocol::peers::patience::{Silence, Timeout, describe_silence};
+use a3_types::NodeNum;
 use a3_types::units::format_duration;
-use a3_types::{NodeNum, PeerError, ReplyError};
 
 /// Advice for a request that ran out of time although no replica has failed.
 pub(super) const TIMEOUT_ADVICE: &str = "If the nodes are slow, give this request a \
@@ -20,7 +20,7 @@ pub(in crate::http) struct Wait {
 
 impl Wait {
     pub(in crate::http) fn before(failure: &Failure, timeout: Timeout, node: &Node) -> Self {
-        let late_replies = failure.failed.iter().filter(|(_, error)| is_late(error));
+        let late_replies = failure.failed.iter().filter(|(_, error)| error.is_late());
         Self::for_nodes(late_replies.map(|(node, _)| *node).collect(), timeout, node)
     }
 
@@ -45,19 +45,10 @@ impl Wait {
             format!("{advice}. The request gave up without further waiting because {cause}")
         }
     }
-
-    pub(super) fn has_frozen_disk(&self, node: NodeNum) -> bool {
-        self.silent_nodes.contains(&(node, Silence::FrozenDisk))
-    }
 }
 
 impl From<Timeout> for Wait {
     fn from(timeout: Timeout) -> Self {
         Self { timeout, silent_nodes: Vec::new() }
     }
-}
-
-/// Whether the node has neither replied nor failed.
-pub(super) fn is_late(error: &ReplyError) -> bool {
-    matches!(error, ReplyError::NoReply | ReplyError::Peer(PeerError::TimedOut))
 }

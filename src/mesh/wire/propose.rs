@@ -239,7 +239,7 @@ impl WireValue<Option<propose_reply::UpdateError>> for UpdateError {
 
 /// The failure causes that affect the HTTP response. The strings must not change, because nodes up
 /// to 0.4.0 identify a cause by its text.
-static FAILURE_CAUSES: [(Cause, ReplyError, &str); 7] = [
+static FAILURE_CAUSES: [(Cause, ReplyError, &str); 8] = [
     (Cause::NotAsked, ReplyError::NotAsked, "not asked: the level cannot be met"),
     (Cause::NoReply, ReplyError::NoReply, "no reply yet"),
     (Cause::DiskFull, ReplyError::Refused(Refusal::DiskFull), "the disk is full"),
@@ -250,6 +250,11 @@ static FAILURE_CAUSES: [(Cause, ReplyError, &str); 7] = [
         Cause::ReplicaOverloaded,
         ReplyError::Refused(Refusal::Overloaded),
         "the node has too many requests in progress",
+    ),
+    (
+        Cause::WritesStopped,
+        ReplyError::Refused(Refusal::WritesStopped),
+        "the node's database is no longer accepting writes",
     ),
 ];
 

@@ -144,3 +144,16 @@ async fn full_disk_of_three_copies_leaves_patience_for_the_slow_majority() {
         cluster.stop();
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn increment_that_hangs_on_a_frozen_disk_names_it() {
+    for frozen in [PROPOSER, ACCEPTOR] {
+        let cluster = cluster_on_disks(2, 0).await;
+        cluster.freeze_disk(frozen);
+
+        let failure = add(&cluster, FALLBACK, None).await.unwrap_err();
+
+        assert_eq!(failure.failed, [(frozen, ReplyError::Refused(Refusal::WritesStopped))]);
+        cluster.stop();
+    }
+}

@@ -161,7 +161,7 @@ impl PeerHealthTable {
     }
 
     /// Returns why the node is silent, or `None` if it is not.
-    fn silence_of(&self, node: NodeNum) -> Option<Silence> {
+    pub(crate) fn silence_of(&self, node: NodeNum) -> Option<Silence> {
         let now = self.started_at.elapsed();
         let detector = self.with_silence(node, |detector| *detector);
         // The view knows about this node's own disk, and those of releases up to 0.10.0.

@@ -273,6 +273,11 @@ impl ReplyError {
         }
     }
 
+    /// Whether the replica has neither replied nor failed, so that a longer wait might have helped.
+    pub fn is_late(&self) -> bool {
+        matches!(self, Self::NoReply | Self::Peer(PeerError::TimedOut))
+    }
+
     /// Whether the replica refused for a reason that does not pass within a request's timeout.
     pub fn is_lasting_refusal(&self) -> bool {
         match self {
