@@ -2,7 +2,8 @@
 // of its address.
 "use strict";
 
-const { StoreError, withOutcome } = require("./errors.js");
+const { StoreError, setMessage, withOutcome } = require("./errors.js");
+const { TIMED_OUT } = require("./platform.js");
 const { isRefusal } = require("./rest.js");
 
 const ROUTES_MAX = 20_000;
@@ -212,7 +213,7 @@ class Attempts {
     this.#isRouted = false;
 
     // A retry that is cut short would turn a definite refusal into an unknown outcome.
-    if (this.spareTime(now) <= 0) throw withOutcome(this.#bestError, mayBeApplied);
+    if (this.spareTime(now) <= 0) throw this.#outOfTime(this.#bestError);
   }
 
   /**
@@ -223,7 +224,18 @@ class Attempts {
     if (now < this.#deadline) return;
     const error =
       this.#bestError ?? new StoreError("timed out while earlier calls got no response");
-    throw withOutcome(error, this.mayBeApplied);
+    throw this.#outOfTime(error);
+  }
+
+  /**
+   * Returns the error of a request that has no time left. The timeout of one attempt names only
+   * its own node, as if the others had not been tried.
+   * @param {StoreError} error
+   */
+  #outOfTime(error) {
+    if (error.cause instanceof Error && error.cause.message === TIMED_OUT)
+      setMessage(error, `no node answered in time: ${error.message}`);
+    return withOutcome(error, this.mayBeApplied);
   }
 
   /**

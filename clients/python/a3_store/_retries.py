@@ -38,6 +38,11 @@ def _helpfulness(error: StoreError) -> int:
     return 2 if error.status else 0
 
 
+def _is_late_answer(error: StoreError) -> bool:
+    """Whether an attempt without a response timed out after its node had accepted it."""
+    return error.may_be_applied and str(error).endswith("timed out")
+
+
 class Attempts:
     """The attempts of one request."""
 
@@ -122,9 +127,12 @@ class Attempts:
 
     def _with_advice(self, best_error: StoreError) -> StoreError:
         if self._errors and not _helpfulness(best_error):
-            message = f"no node responds ({'; '.join(map(str, self._errors.values()))})"
+            errors = self._errors.values()
             # A node that has accepted the request is running, however slowly.
-            was_received = any(error.may_be_applied for error in self._errors.values())
+            was_received = any(error.may_be_applied for error in errors)
+            is_slow = any(map(_is_late_answer, errors))
+            summary = "no node answered in time" if is_slow else "no node responds"
+            message = f"{summary} ({'; '.join(map(str, errors))})"
             if not self.routes.has_connected and not was_received:
                 message += f". {_how_to_start()}, or check the addresses (A3_HOST)"
             best_error.args = (message,)
