@@ -28,6 +28,7 @@ async def run(
     operations: dict[str, Json],
     level: Consistency | None,
     stop: Signal | None = None,
+    timeout: float | None = None,
 ) -> dict[str, Json]:
     """Returns the result for each key.
 
@@ -38,10 +39,10 @@ async def run(
         operations = {key: op | {"idempotency_key": new_id()} for key, op in operations.items()}
 
     # Give the node 70% of the attempt timeout, so that partial results arrive before we give up.
-    timeout = f"{min(max(round(transport.settings.attempt_timeout * 700), 50), 60_000)}ms"
+    node_timeout_ms = min(max(round(transport.settings.attempt_timeout * 700), 50), 60_000)
     request = Request(
         "POST",
-        target("/batch", consistency=level, timeout=timeout),
+        target("/batch", consistency=level, timeout=f"{node_timeout_ms}ms"),
         None,
         {"Content-Type": "application/json"},
         is_write,
@@ -65,7 +66,9 @@ async def run(
 
     while pending:
         fill()
-        outcomes = await transport.request(request, _decode, stop=stop, on_slow=shrink)
+        outcomes = await transport.request(
+            request, _decode, stop=stop, timeout=timeout, on_slow=shrink
+        )
 
         failure = None
         sent_keys = [pending.popleft() for _ in batch]

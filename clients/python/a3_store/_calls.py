@@ -32,8 +32,10 @@ if TYPE_CHECKING:
 
 
 class Calls:
-    def __init__(self, transport: Transport) -> None:
+    def __init__(self, transport: Transport, *, has_fallback: bool = False) -> None:
         self._transport = transport
+        self._has_fallback = has_fallback
+        """Whether the caller has another way to write, so each write request gets one attempt."""
         self._default_level = transport.settings.consistency
 
     async def close(self) -> None:
@@ -358,7 +360,10 @@ class Calls:
         return requests.check_level(consistency) or self._default_level
 
     async def _write(self, request: Request, options: WriteOptions) -> Response:
-        response = await self._transport.request_key(request, options.get("on_trace"))
+        timeout = self._transport.first_try_timeout(request) if self._has_fallback else None
+        response = await self._transport.request_key(
+            request, options.get("on_trace"), timeout=timeout
+        )
         if response.status == 412:
             raise response.error()
         if response.status == 404 and "If-Match" in request.headers:
@@ -382,7 +387,9 @@ class Calls:
     async def _write_many(
         self, operations: dict[str, Json], level: Consistency | None, on_receipt: Callback
     ) -> dict[str, str]:
-        results = await _batches.run(self._transport, operations, level)
+        # A batch needs a whole attempt, because the node uses most of it before it reports.
+        timeout = self._transport.settings.attempt_timeout if self._has_fallback else None
+        results = await _batches.run(self._transport, operations, level, timeout=timeout)
         if on_receipt:
             for key in operations:
                 on_receipt(results[key]["receipt"])

@@ -6,6 +6,8 @@ overwrite a newer one. For the same reason, a new write queues behind those that
 One write per round trip is too slow for a busy key. In a long queue of blind writes (unconditional
 puts and deletes), only the newest determines the final state, so it waits for all the others while
 they run concurrently.
+
+An abandoned delete cannot undo another delete, so it does not hold back a blind one.
 """
 
 import os
@@ -36,6 +38,17 @@ def _mutex() -> threading.RLock:
     return _mutexes.setdefault(os.getpid(), threading.RLock())
 
 
+def _with_hold(
+    held_until: dict[str, float], keys: Sequence[str], deadline: float
+) -> dict[str, float]:
+    """Returns a copy that also holds these keys, and lacks the holds that have ended."""
+    now = monotonic()
+    held = {key: release_at for key, release_at in held_until.items() if release_at > now}
+    for key in keys:
+        held[key] = max(deadline + DEADLINE_MARGIN, held.get(key, 0))
+    return held
+
+
 class Ticket:
     """A write's position in the queue of each key that it writes."""
 
@@ -64,6 +77,8 @@ class HeldWrites:
     def __init__(self) -> None:
         self._held_until: dict[str, float] = {}
         """For each key, the latest time at which an abandoned write may still be applied."""
+        self._deletes_held_until: dict[str, float] = {}
+        """The same, without the abandoned writes that are deletes."""
         self._queues: dict[str, frozenset[Ticket]] = {}
         self._progress_at = 0.0
 
@@ -77,16 +92,12 @@ class HeldWrites:
                 _by_address.setdefault(url, shared)
         return shared
 
-    def hold(self, keys: Sequence[str], deadline: float) -> None:
+    def hold(self, keys: Sequence[str], deadline: float, *, is_delete: bool) -> None:
         """Holds the keys until the deadline of an abandoned attempt has passed."""
         with _mutex():
-            now = monotonic()
-            held = {
-                key: release_at for key, release_at in self._held_until.items() if release_at > now
-            }
-            for key in keys:
-                held[key] = max(deadline + DEADLINE_MARGIN, held.get(key, 0))
-            self._held_until = held
+            self._held_until = _with_hold(self._held_until, keys, deadline)
+            if not is_delete:
+                self._deletes_held_until = _with_hold(self._deletes_held_until, keys, deadline)
 
     def enter(self, keys: Sequence[str], blind_method: str | None) -> Ticket | None:
         """Returns a ticket if the write has to wait. The caller must pass it to `leave`."""
@@ -97,7 +108,8 @@ class HeldWrites:
             queued = {ticket for key in keys for ticket in self._queues.get(key, ())}
             # After a fork, the tickets of the parent count as done.
             ahead = {ticket for ticket in queued if not ticket.done.is_set}
-            if not ahead and self._release_time(keys) <= monotonic():
+            held_until = self._deletes_held_until if blind_method == "DELETE" else self._held_until
+            if not ahead and all(held_until.get(key, 0) <= monotonic() for key in keys):
                 return None
 
             ticket = Ticket(keys, ahead, blind_method)
@@ -131,8 +143,12 @@ class HeldWrites:
                     raise closed_error()
 
         # The writes ahead may have abandoned attempts of their own.
-        if (delay := self._release_time(ticket.keys) - monotonic()) > 0:
-            await io.wait(stop, timeout=delay)
+        await self.wait_for_release(ticket.keys, io, stop)
+
+    async def wait_for_release(self, keys: Sequence[str], io: Io, *stop: Signal) -> None:
+        """Waits until the writes of these keys that are abandoned now can no longer be applied."""
+        if (delay := self._release_time(keys) - monotonic()) > 0:
+            await io.wait(*stop, timeout=delay)
 
     def leave(self, ticket: Ticket, has_succeeded: bool) -> None:
         with _mutex():

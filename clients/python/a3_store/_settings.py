@@ -107,8 +107,13 @@ class Settings:
         self.addresses = addresses
         self.timeout = seconds("timeout", timeout)
         if attempt_timeout is None:  # Leave time to try other nodes if one does not respond.
-            attempt_timeout = min(3, 0.4 * self.timeout) if len(addresses) > 1 else 3
-        self.attempt_timeout = min(seconds("attempt_timeout", attempt_timeout), self.timeout)
+            short_attempt = min(3, 0.4 * self.timeout)
+            attempt = short_attempt if len(addresses) > 1 else 3
+        else:
+            short_attempt = attempt = seconds("attempt_timeout", attempt_timeout)
+        self.attempt_timeout = min(attempt, self.timeout)
+        self.first_try_timeout = min(short_attempt, self.timeout)
+        """The time of one attempt if the caller has a fallback, which is like another address."""
         if not 0 < self.timeout <= TIMEOUT_MAX or self.attempt_timeout <= 0:
             raise ValueError(f"timeouts must be positive, and timeout at most {TIMEOUT_MAX} s")
 

@@ -24,9 +24,13 @@ WARNING_INTERVAL = 10
 LARGE_BODY_BYTES = 16 * 1024
 
 
+def _is_large(request: Request) -> bool:
+    return len(request.body or b"") >= LARGE_BODY_BYTES
+
+
 def _explain_slow_attempt(error: StoreError, request: Request) -> None:
     is_timeout = error.code == "unreachable" or error.status == 408
-    if is_timeout and len(request.body or b"") >= LARGE_BODY_BYTES:
+    if is_timeout and _is_large(request):
         # Every retry starts the upload again, so a longer `timeout` alone would not help.
         advice = "If the upload is too slow for one attempt, raise attempt_timeout and timeout"
         error.args = (f"{error}. {advice}",)
@@ -157,7 +161,8 @@ class Transport:
             if release_permit:
                 release_permit()
             if is_call and request.abandoned_until:
-                routes.held_writes.hold(keys, request.abandoned_until)
+                is_delete = request.method == "DELETE"
+                routes.held_writes.hold(keys, request.abandoned_until, is_delete=is_delete)
                 request.abandoned_until = None
             if ticket:
                 routes.held_writes.leave(ticket, has_succeeded)
@@ -232,26 +237,38 @@ class Transport:
             done.set()
 
     async def request_key(
-        self, request: Request, on_trace: Callback = None, stop: Signal | None = None
+        self,
+        request: Request,
+        on_trace: Callback = None,
+        stop: Signal | None = None,
+        timeout: float | None = None,
     ) -> Response:
         """Sends a request for one key.
 
         `on_trace` is called even if a node rejects the request.
         """
+        decode = Response.require_key_result
         if on_trace is None:
-            return await self.request(request, Response.require_key_result, stop=stop)
+            return await self.request(request, decode, stop=stop, timeout=timeout)
 
         check_callback("on_trace", on_trace)
         request.target = target(request.target, trace="true")
         request.headers["X-Request-Id"] = new_id()
 
         try:
-            response = await self.request(request, Response.require_key_result, stop=stop)
+            response = await self.request(request, decode, stop=stop, timeout=timeout)
         except StoreError:
             await self._report_trace(request, on_trace)
             raise
         await self._report_trace(request, on_trace)
         return response
+
+    def first_try_timeout(self, request: Request) -> float:
+        """Returns the timeout of a write whose caller has a fallback."""
+        # The fallback would start the upload again, so a large one gets all the time it may take.
+        if _is_large(request):
+            return self.settings.attempt_timeout
+        return self.settings.first_try_timeout
 
     def warn_if_two_copies(self, receipt: Json) -> None:
         if not self._has_warned and len(receipt.get("replicas", ())) == 2:

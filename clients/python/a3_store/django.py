@@ -1,5 +1,6 @@
 """A cache backend for Django, which can also store its sessions."""
 
+import contextlib
 import functools
 import hashlib
 import pickle
@@ -9,8 +10,9 @@ from typing import Any
 from asgiref.sync import sync_to_async
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 
-from ._errors import ConditionFailed, StoreError, TooFewCopies, log
-from ._io import run_sync
+from ._calls import Calls
+from ._errors import ConditionFailed, StoreError, TooFewCopies, log, set_outcome
+from ._io import Coro, T, run_sync
 from ._requests import KEY_BYTES_MAX, TTL_MAX, Consistency
 from ._store import Store, connect
 
@@ -29,19 +31,13 @@ def _shared_store(addresses: str | None, **options: Any) -> Store:
     return store
 
 
-def _write(write: Callable[[Consistency], object]) -> None:
-    """Prefers a linearizable write: it is applied once, so a late attempt cannot undo a logout."""
-    try:
-        write("linearizable")
-    except TooFewCopies:
-        write("quorum")
+def _is_session(key: object) -> bool:
+    return str(key).startswith(SESSION_PREFIX)
 
 
 def _skip_if_too_large(key: object, error: StoreError) -> None:
     """Ignores a "too large" error, unless it would lose a session. Re-raises all others."""
-    is_only_copy = str(key).startswith(SESSION_PREFIX) and not str(key).startswith(
-        DATABASE_SESSION_PREFIX
-    )
+    is_only_copy = _is_session(key) and not str(key).startswith(DATABASE_SESSION_PREFIX)
     if error.status != 413 or is_only_copy:
         raise error
     log.warning("a value is too large for a3.store, so it is not cached: %s", error)
@@ -94,35 +90,73 @@ class Cache(BaseCache):
         name = self._key(key, version)
         encoded = _encode(value)
         try:
-            _write(lambda level: self._store.put(name, encoded, ttl=ttl, consistency=level))
+            if _is_session(key) and self._store.exists(name):
+                self._replace_session(name, encoded, ttl)
+            else:
+                self._write(
+                    lambda calls, level: calls.put(name, encoded, ttl=ttl, consistency=level)
+                )
         except StoreError as error:
             _skip_if_too_large(key, error)
             self.delete(key, version)  # Otherwise reads would return the outdated value.
             return False
         return True
 
+    def _replace_session(self, name: str, encoded: bytes, ttl: float | None) -> None:
+        """Saves a session unless a logout deletes it meanwhile.
+
+        Django checks that a session exists before it saves it. On a slow disk, however, seconds
+        pass between that check and the write.
+        """
+
+        async def replace(calls: Calls) -> None:
+            with contextlib.suppress(ConditionFailed):
+                await calls.put(name, encoded, ttl=ttl, if_exists=True)
+
+        def put_if_exists(_: StoreError) -> None:
+            # The put would wait for this anyway, and the check must be as recent as possible.
+            transport = self._store._transport
+            run_sync(transport.routes.held_writes.wait_for_release([name], transport.io))
+            if self._store.exists(name):
+                self._store.put(name, encoded, ttl=ttl, consistency="quorum")
+
+        self._with_fallback(replace, put_if_exists)
+
     def add(
         self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
     ) -> bool:
+        # Applications use `add` as a lock, so it must stay atomic. But nobody competes for the
+        # random key of a new session.
+        must_be_atomic = not _is_session(key)
+        return self._add(key, value, self._ttl(timeout), version, must_be_atomic=must_be_atomic)
+
+    def _add(
+        self, key: Any, value: Any, ttl: float | None, version: int | None, *, must_be_atomic: bool
+    ) -> bool:
         name = self._key(key, version)
-        ttl = self._ttl(timeout)
         if ttl == 0:
             return not self._store.exists(name)
 
+        encoded = _encode(value)
+
+        async def create(calls: Calls) -> bool:
+            return await calls.swap(name, None, encoded, ttl=ttl) is not None
+
+        def put_if_absent(first_error: StoreError) -> bool:
+            entry = self._store.get(name)
+            # If the first try has stored the value, it may have reached only one replica.
+            is_new = entry is None or (first_error.may_be_applied and entry.value == encoded)
+            if is_new:
+                self._store.put(name, encoded, ttl=ttl, consistency="quorum")
+            return is_new
+
         try:
-            return self._store.swap(name, None, _encode(value), ttl=ttl) is not None
-        except TooFewCopies:
-            # Applications use `add` as a lock, so it must stay atomic. But nobody competes for the
-            # random key of a new session.
-            if not str(key).startswith(SESSION_PREFIX):
-                raise
+            if must_be_atomic:
+                return run_sync(create(self._store._calls))
+            return self._with_fallback(create, put_if_absent)
         except StoreError as error:
             _skip_if_too_large(key, error)
             return False
-
-        if is_new := not self._store.exists(name):
-            self._store.put(name, _encode(value), ttl=ttl, consistency="quorum")
-        return is_new
 
     def get_or_set(
         self, key: Any, default: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
@@ -131,13 +165,8 @@ class Cache(BaseCache):
             return _decode(entry.value)
 
         value = default() if callable(default) else default
-        try:
-            return (
-                value if self.add(key, value, timeout, version) else self.get(key, value, version)
-            )
-        except TooFewCopies:
-            self.set(key, value, timeout, version)
-            return value
+        is_new = self._add(key, value, self._ttl(timeout), version, must_be_atomic=False)
+        return value if is_new else self.get(key, value, version)
 
     def touch(self, key: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
         if (ttl := self._ttl(timeout)) == 0:
@@ -152,15 +181,21 @@ class Cache(BaseCache):
 
     def delete(self, key: Any, version: int | None = None) -> bool:
         name = self._key(key, version)
-        try:
-            self._store.delete(name, if_exists=True)
-        except ConditionFailed:
-            return False
-        except TooFewCopies:
-            had_value = self._store.exists(name)
+        # After a first try with an unknown outcome, it would be too late to find this out.
+        had_value = self._store.exists(name)
+
+        async def delete_if_exists(calls: Calls) -> bool:
+            try:
+                await calls.delete(name, if_exists=True)
+            except ConditionFailed:
+                return False
+            return True
+
+        def delete_at_quorum(_: StoreError) -> bool:
             self._store.delete(name, consistency="quorum")
             return had_value
-        return True
+
+        return self._with_fallback(delete_if_exists, delete_at_quorum)
 
     def get_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
         names = {self._key(key, version): key for key in keys}
@@ -177,7 +212,7 @@ class Cache(BaseCache):
 
         values = {self._key(key, version): _encode(value) for key, value in data.items()}
         try:
-            _write(lambda level: self._store.put_many(values, ttl=ttl, consistency=level))
+            self._write(lambda calls, level: calls.put_many(values, ttl=ttl, consistency=level))
         except StoreError as error:
             if error.status != 413:
                 raise
@@ -187,10 +222,10 @@ class Cache(BaseCache):
 
     def delete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
         names = [self._key(key, version) for key in keys]
-        _write(lambda level: run_sync(self._store._calls._delete_many(names, level)))
+        self._write(lambda calls, level: calls._delete_many(names, level))
 
     def clear(self) -> None:
-        _write(lambda level: self._store.delete_prefix(self._prefix, consistency=level))
+        self._write(lambda calls, level: calls.delete_prefix(self._prefix, consistency=level))
 
     # Django's defaults use separate reads and writes, so `aincr` would lose increments.
     async def aincr(self, key: Any, delta: int = 1, version: int | None = None) -> int:
@@ -211,6 +246,37 @@ class Cache(BaseCache):
 
     async def adelete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
         await sync_to_async(self.delete_many)(keys, version)
+
+    def _write(self, write: Callable[[Calls, Consistency], Coro[object]]) -> None:
+        self._with_fallback(
+            lambda calls: write(calls, "linearizable"),
+            lambda _: run_sync(write(self._store._calls, "quorum")),
+        )
+
+    def _with_fallback(
+        self, first_try: Callable[[Calls], Coro[T]], fallback: Callable[[StoreError], T]
+    ) -> T:
+        """Tries a linearizable write, and calls `fallback` with its error if that is transient.
+
+        A linearizable write is applied once, so a late attempt cannot undo a logout. However, it
+        needs several syncs on a majority of the home replicas, so one slow disk can hold it up.
+        It gets the time of only one attempt, because a session stays valid until its delete ends.
+        """
+        transport = self._store._transport
+        routes = transport.routes
+        try:
+            return run_sync(first_try(Calls(transport, has_fallback=True)))
+        except StoreError as error:
+            # A write that began in a test cluster must not continue on real data.
+            if not error.is_transient or transport.routes is not routes:
+                raise
+            first_error = error
+
+        try:
+            return fallback(first_error)
+        except StoreError as error:
+            set_outcome(error, may_be_applied=error.may_be_applied or first_error.may_be_applied)
+            raise
 
     def _key(self, key: Any, version: int | None) -> str:
         name = self._prefix + self.make_and_validate_key(key, version)
