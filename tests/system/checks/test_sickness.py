@@ -1,6 +1,7 @@
 """What applications see when a single node's disk is slow or full, through the Python package and Django."""
 
 import contextlib
+import functools
 import itertools
 import time
 import urllib.parse
@@ -11,18 +12,19 @@ from dataclasses import dataclass
 import django.conf
 import django.core.cache
 import pytest
-from cluster import Answer, Client, aim, check, path_of, program
-from django.contrib.sessions.backends.cache import SessionStore
-from slow_disk import DevDisks
-
 from a3_store import StoreError
 from a3_store.testing import Cluster
+from cluster import Answer, Client, aim, check, path_of, program
+from django.contrib.sessions.backends.base import UpdateError
+from django.contrib.sessions.backends.cache import KEY_PREFIX, SessionStore
+from slow_disk import DevDisks
 
 ALL_NODES = (1, 2, 3)
 DEGRADED_NODE = 2
 # The first two home replicas of a key, by the role that the degraded node has for it.
 HOMES = {"proposer": ["n2", "n3"], "acceptor": ["n1", "n2"]}
 STALL_MS = 1800
+SLOW_SYNCS_MS = (700, 1300, 1900)
 # A write that outlives its client has ended after the node's timeout and patience.
 SETTLE_SECONDS = 6
 # After this long without a write, a proposer needs its own disk before it can start a ballot.
@@ -78,16 +80,21 @@ class Application:
 
     def calls_with_fallback(self, role: str) -> Calls:
         """Returns Django's calls that need no majority of the home replicas."""
-        keys = [self.new_key(role) for _ in range(3)]
+        keys = [self.new_key(role) for _ in range(4)]
 
         def set_and_delete() -> None:
             self.cache.set(keys[1], "value")
             assert self.cache.delete(keys[1])
 
+        def write_many() -> None:
+            self.cache.set_many({keys[2]: "value"})
+            self.cache.delete_many([keys[2]])
+
         return {
             "cache.set": lambda: self.cache.set(keys[0], "value"),
             "cache.delete": set_and_delete,
-            "cache.get_or_set": lambda: self.cache.get_or_set(keys[2], "value"),
+            "cache.set_many": write_many,
+            "cache.get_or_set": lambda: self.cache.get_or_set(keys[3], "value"),
             "session": log_in_and_out,
         }
 
@@ -199,3 +206,121 @@ def test_healthy_cluster(fault: str, copies: int) -> None:
                 outcomes = run_together(calls, rounds=3)
 
         check_all_succeed(outcomes)
+
+
+@with_two_and_three_copies
+def test_abandoned_create(copies: int) -> None:
+    """A client gives up on a create while the proposer's disk stalls, and deletes the key. The key stays deleted."""
+    with application(copies) as app:
+        key = app.new_key("proposer")
+        impatient_store = app.cluster.connect(1, timeout=1.2)
+        time.sleep(IDLE_SECONDS)
+
+        with app.disks.stall(STALL_MS, DEGRADED_NODE):
+            create = outcome_of("create", lambda: impatient_store.swap(key, None, "value"))
+            app.store.delete(key)
+        app.settle()
+
+        aim(create.error is not None, f"the client gives up on the create: {create.error}")
+        check(app.final_value(key) is None, "the key stays deleted")
+
+
+@with_two_and_three_copies
+@pytest.mark.parametrize("disk", ["full", *(f"{sync_ms}ms" for sync_ms in SLOW_SYNCS_MS)])
+def test_one_disk(disk: str, copies: int) -> None:
+    """Django's sessions and plain writes work. On a full disk, counters and locks work too, or their error names it."""
+    with application(copies) as app:
+        calls = for_both_roles(app.calls_with_fallback)
+        atomic_calls = for_both_roles(app.atomic_calls)
+
+        if disk != "full":
+            app.disks.set_sync_ms(int(disk.removesuffix("ms")), DEGRADED_NODE)
+            check_all_succeed(run_together(calls, rounds=2))
+            return
+
+        app.cluster.fill(DEGRADED_NODE)
+        outcomes = run_together(calls | atomic_calls, rounds=2)
+
+        if copies == 2:
+            errors = [str(outcome.error) for outcome in outcomes if outcome.error and outcome.call in atomic_calls]
+            vague_errors = [error for error in errors if "disk" not in error]
+            check(not vague_errors, f"{len(vague_errors)} of {len(errors)} errors do not name the disk {vague_errors[:1] or ''}")
+            outcomes = [outcome for outcome in outcomes if outcome.call in calls]
+
+        check_all_succeed(outcomes)
+        slowest = max(outcome.seconds for outcome in outcomes if outcome.call.startswith("cache.set "))
+        aim(slowest < 1.5, f"the slowest cache.set took {slowest:.1f} s")
+
+
+@with_two_and_three_copies
+@pytest.mark.parametrize("sync_ms", SLOW_SYNCS_MS)
+def test_logout(sync_ms: int, copies: int) -> None:
+    """With one slow disk, a request that saves the session 1.5 s after a logout began does not undo it."""
+    def log_in(role: str) -> SessionStore:
+        key = app.new_key(role, KEY_PREFIX)
+        app.cache.set(key, {"user": "ada"})
+        session = SessionStore(key.removeprefix(KEY_PREFIX))
+        session["page"] = "cart"
+        return session
+
+    def save_late(session: SessionStore) -> None:
+        time.sleep(1.5)
+        # Django ends such a request with `SessionInterrupted`.
+        with contextlib.suppress(UpdateError):
+            session.save()
+
+    with application(copies) as app:
+        sessions = [log_in(role) for role in HOMES for _ in range(3)]
+        calls: Calls = {}
+        for session in sessions:
+            calls[f"logout {session.session_key}"] = SessionStore(session.session_key).flush
+            calls[f"save {session.session_key}"] = functools.partial(save_late, session)
+
+        app.disks.set_sync_ms(sync_ms, DEGRADED_NODE)
+        outcomes = run_together(calls)
+        app.settle()
+
+        check_all_succeed(outcomes)
+        undone = [session for session in sessions if app.final_value(session.cache_key)]
+        check(not undone, f"{len(undone)} of {len(sessions)} logouts are undone")
+
+
+def test_short_cut() -> None:
+    """Soon after a cut of under a second, an increment of the affected key succeeds."""
+    with application(copies=2) as app, ThreadPoolExecutor(2) as pool:
+        key = app.new_key("acceptor")
+        app.store.add(key)
+
+        # `a3 dev cut` returns only once the nodes have noticed the cut.
+        cut = pool.submit(app.cluster.cut, DEGRADED_NODE)
+        time.sleep(0.3)
+        interrupted_increment = pool.submit(app.ask, "PATCH", path_of(key, add=1))
+        time.sleep(0.4)
+        app.cluster.heal()
+        increment = outcome_of("add", lambda: app.store.add(key))
+
+        check_all_succeed([increment])
+        aim(increment.seconds < 1.5, f"it took {increment.seconds:.1f} s")
+        cut.exception()  # It may complain that the cut has healed too soon.
+        interrupted_increment.result()
+
+
+def test_reads_beside_slow_increments() -> None:
+    """On small nodes with one slow disk, 30 increments per second cause no 503 for a GET of another key."""
+    increment_count = 240
+
+    with application(copies=2, MEMORY_BYTES_MAX="256MiB") as app, ThreadPoolExecutor(increment_count) as pool:
+        counter = app.new_key("acceptor")
+        other_key = app.new_key("acceptor")
+        app.store.put(other_key, "value")
+        app.disks.set_sync_ms(max(SLOW_SYNCS_MS), DEGRADED_NODE)
+
+        reads = []
+        for number in range(increment_count):
+            pool.submit(app.ask, "PATCH", path_of(counter, add=1))
+            if number % 6 == 0:
+                reads.append(pool.submit(app.ask, "GET", path_of(other_key)))
+            time.sleep(1 / 30)
+
+        failures = [read.result() for read in reads if not read.result().ok]
+        check(not failures, f"{len(failures)} of {len(reads)} GETs failed {failures[:1] or ''}")
