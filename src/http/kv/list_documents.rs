@@ -4,6 +4,7 @@ use std::borrow::Cow;
 
 use a3_node::kv::request::FailureKind;
 use a3_node::listing::{KeyPage, ListedKey, ListingFailure};
+use a3_protocol::peers::patience::Timeout;
 use a3_types::{Slot, SlotSet, text};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -80,7 +81,7 @@ impl ListingEndBody {
     }
 }
 
-pub(super) fn to_problem(failure: ListingFailure, wait: &Wait) -> Problem {
+pub(super) fn to_problem(failure: ListingFailure, timeout: Timeout) -> Problem {
     let ListingFailure { kind, slots, failed } = failure;
     let code = match kind {
         FailureKind::NotReady => return Problem::new(Code::NotReady, kind.to_string()),
@@ -91,7 +92,10 @@ pub(super) fn to_problem(failure: ListingFailure, wait: &Wait) -> Problem {
 
     let slots = slot_names(slots);
     let detail = match slots.len() {
-        0 => format!("{kind}: timed out before any keys were listed. {}", wait.advice()),
+        0 => format!(
+            "{kind}: timed out before any keys were listed. {}",
+            Wait::from(timeout).advice()
+        ),
         Slot::COUNT => format!("{kind}: no slot has a quorum of replicas available"),
         count => format!(
             "{kind}: {count} of 256 slots lack a quorum of replicas; use GET /kv?partial=true to \

@@ -15,7 +15,6 @@ use crate::http::problem::Problem;
 use crate::http::request::shares::Requester;
 use crate::http::response::budget::{ResponseMemory, estimated_json_bytes};
 use crate::http::response::failure::{self, FailedOperation};
-use crate::http::response::wait::Wait;
 
 pub(super) struct PageReader {
     pub(super) api: Arc<ApiState>,
@@ -35,10 +34,7 @@ impl PageReader {
         let deadline = Instant::now() + memory_timeout;
         let read = || async {
             let page = node.list(self.request.clone(), self.timeout.starting_at(Instant::now()));
-            page.await.map_err(|failure| {
-                let late_nodes = failure.failed.iter().map(|(late, _)| *late).collect();
-                to_problem(failure, &Wait::for_nodes(late_nodes, self.timeout, node))
-            })
+            page.await.map_err(|failure| to_problem(failure, self.timeout))
         };
 
         let page = read().await?;

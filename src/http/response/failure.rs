@@ -173,7 +173,8 @@ fn describe_shortage(failure: &Failure) -> String {
         }
     }
 
-    let is_replica_lost = errors().any(is_unreachable) || disk_faults().next().is_some();
+    // A third copy makes up for one faulty disk, but not for two.
+    let is_replica_lost = errors().any(is_unreachable) || disk_faults().count() == 1;
     if is_moving {
         text.push_str(" (a topology change is moving the key)");
     } else if *level == Level::Linearizable && total == 2 && is_replica_lost {
@@ -481,6 +482,7 @@ mod tests {
         assert!(!advises(Level::Linearizable, &[1, 2, 3], "unreachable"));
         assert!(!advises(Level::Linearizable, &[1, 2], "overloaded"));
         assert!(!advises(Level::All, &[1, 2], "unreachable"));
+        assert!(!advises(Level::Linearizable, &[2, 3], "the disk is full"), "both disks are full");
     }
 
     #[test]

@@ -1,5 +1,7 @@
 //! Explains how long a failed request waited, and why it did not wait longer.
 
+use std::collections::BTreeSet;
+
 use a3_node::Node;
 use a3_node::kv::request::Failure;
 use a3_protocol::peers::patience::{Silence, Timeout, describe_silence};
@@ -21,14 +23,14 @@ pub(in crate::http) struct Wait {
 impl Wait {
     pub(in crate::http) fn before(failure: &Failure, timeout: Timeout, node: &Node) -> Self {
         let late_replies = failure.failed.iter().filter(|(_, error)| error.is_late());
-        Self::for_nodes(late_replies.map(|(node, _)| *node).collect(), timeout, node)
-    }
+        let late_nodes: BTreeSet<NodeNum> = late_replies.map(|(late, _)| *late).collect();
+        let silent_nodes = node.silent_among(late_nodes.iter().copied());
 
-    pub(in crate::http) fn for_nodes(late: Vec<NodeNum>, timeout: Timeout, node: &Node) -> Self {
-        let silent_nodes = node.silent_among(late.iter().copied());
-        let is_silent = |late: &NodeNum| silent_nodes.iter().any(|(silent, _)| silent == late);
-
-        if late.iter().all(is_silent) { Self { timeout, silent_nodes } } else { timeout.into() }
+        if silent_nodes.len() == late_nodes.len() {
+            Self { timeout, silent_nodes }
+        } else {
+            timeout.into()
+        }
     }
 
     /// Says which timeout applied, and how to get a longer one.

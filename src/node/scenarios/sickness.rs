@@ -135,6 +135,18 @@ async fn full_disk_of_two_copies_fails_an_increment_without_patience() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn full_disk_beside_a_dead_node_fails_an_increment_without_patience() {
+    let cluster = cluster_on_disks(3, 0).await;
+    cluster.fill_disk(NODES[1]);
+    cluster.cut_off(Some(NODES[2]));
+    let started_at = Instant::now();
+
+    add(&cluster, PROPOSER, Some(REQUEST)).await.unwrap_err();
+
+    assert!(started_at.elapsed() <= REQUEST_TIMEOUT, "{:?}", started_at.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
 async fn full_disk_of_three_copies_leaves_patience_for_the_slow_majority() {
     for full in NODES {
         let cluster = cluster_on_disks(3, 250).await;

@@ -14,7 +14,8 @@ use crate::register::promised_state::PromisedState;
 
 impl ProposerMachine {
     /// Sets when the batch began. All of its clients were still waiting then, so whatever they
-    /// write after leaving has a later timestamp.
+    /// write after leaving has a later timestamp, provided that its coordinator has heard from this
+    /// node lately or has a correct clock.
     #[must_use]
     pub fn with_start_time(self, started_at: Hlc) -> Self {
         Self { started_at, ..self }

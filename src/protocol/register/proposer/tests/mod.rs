@@ -602,6 +602,6 @@ fn only_lasting_refusals_by_a_majority_rule_out_waiting() {
         machine.on_reply(NodeNum(2), second, NOW, &all_up);
         machine.on_reply(NodeNum(3), third.clone(), NOW, &all_up);
 
-        assert_eq!(machine.is_refused(), is_refused, "{third:?}");
+        assert_eq!(machine.is_refused(|_| false), is_refused, "{third:?}");
     }
 }
