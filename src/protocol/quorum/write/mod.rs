@@ -44,17 +44,17 @@
 //!
 //! Caveat: readers may have seen a restamped write under its first timestamp.
 
+mod fallbacks;
+mod other_rounds;
 mod overload;
+mod receipt;
 mod skipped;
 #[cfg(test)]
 mod tests;
 
 use std::sync::Arc;
 
-use a3_types::{
-    Hlc, Level, NodeNum, PeerError, Record, RecordSummary, ReplicaReply, ReplicaResult, ReplyError,
-    Version,
-};
+use a3_types::{Hlc, Level, NodeNum, ReplicaReply, ReplicaResult, ReplyError, Version};
 use smallvec::SmallVec;
 
 use self::skipped::SkippedReplicas;
@@ -145,51 +145,6 @@ impl WriteMachine {
         }
     }
 
-    /// Creates a linearizable write, whose timestamp exceeds every version that was just read from
-    /// a majority. Any newer write must be concurrent, so this one is never restamped.
-    /// `live_before` says whether that read found a live value.
-    pub fn linearizable(placement: Arc<Placement>, version: Version, live_before: bool) -> Self {
-        Self {
-            round: WriteRound::Linearizable,
-            had_live_value: live_before,
-            ..Self::plain(placement, Level::Linearizable, version)
-        }
-    }
-
-    /// Creates a write that copies an existing record to the home replicas not listed in `have`.
-    pub fn write_back(
-        placement: Arc<Placement>,
-        level: Level,
-        record: &Record,
-        have: &[NodeNum],
-    ) -> Self {
-        let mut machine = Self::plain(placement, level, record.version);
-        machine.round = WriteRound::WriteBack { tombstone: record.is_tombstone() };
-        for node in machine.placement().home_replicas() {
-            if have.contains(&node) {
-                machine.home_replies.set(node, ACKED);
-            }
-        }
-        machine
-    }
-
-    /// Returns the version of the current round.
-    pub fn version(&self) -> Version {
-        self.version
-    }
-
-    pub fn level(&self) -> Level {
-        self.level
-    }
-
-    pub fn placement(&self) -> &Arc<Placement> {
-        &self.home_replies.placement
-    }
-
-    pub fn replicas(&self) -> Vec<NodeNum> {
-        self.placement().home_replicas().to_vec()
-    }
-
     /// Starts the round by sending the write to all reachable home replicas. Replicas that timed
     /// out recently are included only if the quorum needs them. If no quorum is possible, nothing
     /// is sent.
@@ -266,28 +221,6 @@ impl WriteMachine {
         self.send_to_fallbacks(reachability)
     }
 
-    fn note_replaced_record(&mut self, seen: Option<&RecordSummary>) {
-        let own = |s: &RecordSummary| {
-            s.version.has_same_base_write(&self.version)
-                || s.version.has_same_base_write(&self.first_version)
-        };
-        self.had_live_value |= seen.is_some_and(|s| s.live && !own(s));
-    }
-
-    /// Handles a fallback's reply to `Hint`.
-    pub fn on_hint_reply(
-        &mut self,
-        from: NodeNum,
-        target: NodeNum,
-        counted: bool,
-        reply: &ReplicaResult,
-        reachability: ReachabilityFn<'_>,
-    ) -> SmallVec<[WriteToSend; 4]> {
-        self.maybe_stored |= reply.as_ref().err().is_some_and(PeerError::may_have_executed);
-        self.hints.on_reply(from, target, counted, reply);
-        self.send_to_fallbacks(reachability)
-    }
-
     /// Handles nodes that have timed out. Fallbacks get hints for the home replicas among them, and
     /// the replicas that were skipped get the write after all.
     pub fn on_replica_timeout(
@@ -352,22 +285,6 @@ impl WriteMachine {
         self.restart_round(|_, _| false, reachability)
     }
 
-    /// Sends the write to the replicas of a newer topology, under the same version. Earlier
-    /// acknowledgements still count, except those of `excluded`: these nodes may have lost the
-    /// write.
-    pub fn switch_placement(
-        &mut self,
-        to: Arc<Placement>,
-        excluded: &[NodeNum],
-        reachability: ReachabilityFn<'_>,
-    ) -> SmallVec<[WriteToSend; 4]> {
-        self.home_replies.placement = Arc::clone(&to);
-        self.restart_round(
-            |n, reply| *reply == ACKED && to.is_home(n) && !excluded.contains(&n),
-            reachability,
-        )
-    }
-
     fn restart_round(
         &mut self,
         keep_reply: impl Fn(NodeNum, &Reply<WriteReply>) -> bool,
@@ -380,13 +297,21 @@ impl WriteMachine {
         self.start(reachability)
     }
 
-    /// Whether a write that has run into full disks should wait for the remaining replicas. If they
-    /// reject it too, the client can be told that nothing was written.
-    fn should_await_remaining_rejections(&self) -> bool {
-        self.failed_only_from_full_disks()
-            && self.has_pending_replies()
-            && self.home_replies.is_rejected_by_all() != Some(false)
-            && !self.hints.possibly_stored().any(|hint| hint.is_stored)
+    /// Returns the version of the current round.
+    pub fn version(&self) -> Version {
+        self.version
+    }
+
+    pub fn level(&self) -> Level {
+        self.level
+    }
+
+    pub fn placement(&self) -> &Arc<Placement> {
+        &self.home_replies.placement
+    }
+
+    pub fn replicas(&self) -> Vec<NodeNum> {
+        self.placement().home_replicas().to_vec()
     }
 
     /// Whether there are enough copies for the consistency level. `counts` selects the replies to
@@ -420,221 +345,5 @@ impl WriteMachine {
             if let WriteReply::NeedsTimestampAbove(hlc) = reply { Some(*hlc) } else { None }
         };
         self.home_replies.received().filter_map(above).max()
-    }
-
-    /// Whether some reply is still missing.
-    pub fn has_pending_replies(&self) -> bool {
-        self.awaited_nodes().next().is_some()
-    }
-
-    /// Returns the home replicas and fallbacks whose reply is still missing.
-    pub fn awaited_nodes(&self) -> impl Iterator<Item = NodeNum> {
-        let homes = self.home_replies.iter().filter(|(_, reply)| reply.may_still_arrive());
-        homes.map(|(node, _)| node).chain(self.hints.awaited_holders())
-    }
-
-    /// Returns best-effort hints for the home replicas that have neither a copy nor a hint. Call it
-    /// once no more replies are expected.
-    ///
-    /// If there is no fallback, the hints are stored on a home replica that has the record. The
-    /// coordinator, `me`, is preferred, because that makes the hints easy to find.
-    pub fn uncounted_hints(
-        &self,
-        me: NodeNum,
-        reachability: ReachabilityFn<'_>,
-    ) -> SmallVec<[WriteToSend; 4]> {
-        let has_no_hint =
-            |n: NodeNum| !self.hints.sent_hints.iter().any(|h| h.target == n && h.is_stored);
-        let missing = self
-            .home_replies
-            .iter()
-            .filter(|(n, reply)| !matches!(reply, Reply::Given(_)) && has_no_hint(*n))
-            .filter(|(_, reply)| !reply.is_prefix_full());
-        // Nearly every write returns here, without having to check which nodes are reachable.
-        if missing.clone().next().is_none() {
-            return SmallVec::new();
-        }
-
-        let with_copy = || if self.has_acked(me) { Some(me) } else { self.acked().next() };
-        let holder = self.fallbacks(reachability).next().or_else(with_copy);
-        let Some(to) = holder else { return SmallVec::new() };
-        missing
-            .filter(|(n, _)| *n != to)
-            .map(|(n, _)| WriteToSend::Hint { to, target: n, counted: false })
-            .collect()
-    }
-
-    /// Returns the home replicas that have the write on disk.
-    pub fn acked(&self) -> impl Iterator<Item = NodeNum> + '_ {
-        self.home_replies.iter().filter(|(_, reply)| **reply == ACKED).map(|(n, _)| n)
-    }
-
-    /// Returns how many copies count toward the quorum. With two write sets, this is the smaller
-    /// count.
-    pub fn copy_count(&self) -> usize {
-        let copies_in = |set: &WriteSet| {
-            let hints = self.hints.count_holders(
-                set,
-                |h| h.counts_toward_quorum && h.is_stored,
-                |n| self.has_acked(n),
-            );
-            hints + self.acked().filter(|node| set.contains(node)).count()
-        };
-        self.placement().write_sets.iter().map(copies_in).min().unwrap_or(0)
-    }
-
-    /// Returns pairs of a home replica and the node that stores its hint. Home replicas that
-    /// acknowledged later are left out.
-    pub fn stored_hints(&self) -> impl Iterator<Item = (NodeNum, NodeNum)> + '_ {
-        self.hints
-            .sent_hints
-            .iter()
-            .filter(|h| h.is_stored && !self.has_acked(h.target))
-            .map(|h| (h.target, h.holder))
-    }
-
-    /// Whether the write reached a majority of the home replicas without relying on hints. A
-    /// restamped write must also have heard from a majority in its first round.
-    pub fn is_strict(&self) -> bool {
-        self.majority_replied && self.majority_acked()
-    }
-
-    /// Whether the write created the key, because no replica held a live value from another write.
-    pub fn has_created_key(&self) -> bool {
-        !self.had_live_value
-    }
-
-    /// Whether a majority of the home replicas in every write set has the write on disk.
-    pub fn majority_acked(&self) -> bool {
-        self.home_replies.meets_level(Level::Quorum, |reply| *reply == ACKED)
-    }
-
-    /// Whether some replica may have this write, under its first or its second timestamp.
-    pub fn maybe_stored(&self) -> bool {
-        let may_have_copy = |reply: &Reply<WriteReply>| match reply {
-            Reply::Failed(ReplyError::Peer(error)) => error.may_have_executed(),
-            // A replica with a newer version may have stored this one earlier.
-            reply => reply.may_still_arrive() || matches!(reply, Reply::Given(_)),
-        };
-        self.maybe_stored
-            || self.home_replies.any(may_have_copy)
-            || self.hints.possibly_stored().next().is_some()
-    }
-
-    /// Returns each home replica and fallback that did not store the write, and why.
-    pub fn failures(&self) -> Vec<(NodeNum, ReplyError)> {
-        let is_newer =
-            |_, reply: &_| (*reply != WriteReply::Acked).then_some(ReplyError::NewerVersion);
-        [self.home_replies.failures(is_newer), self.hints.failed_fallbacks.clone()].concat()
-    }
-
-    /// Whether every home replica without a copy reported a full disk.
-    pub fn failed_only_from_full_disks(&self) -> bool {
-        self.home_replies.failed_only_from_full_disks(|reply| *reply == ACKED)
-    }
-
-    // ----------------------------------------------------------------------------------- fallbacks
-
-    /// Returns the reachable fallbacks in order, without those that rejected a hint.
-    fn fallbacks<'a>(
-        &'a self,
-        reachability: ReachabilityFn<'a>,
-    ) -> impl Iterator<Item = NodeNum> + 'a {
-        self.fallbacks_matching(move |n| reachability(n) == Reachability::Reachable)
-    }
-
-    fn fallbacks_matching<'a>(
-        &'a self,
-        is_eligible: impl Fn(NodeNum) -> bool + 'a,
-    ) -> impl Iterator<Item = NodeNum> + 'a {
-        self.placement()
-            .fallbacks
-            .iter()
-            .copied()
-            .filter(move |n| !self.hints.has_refused(*n) && is_eligible(*n))
-    }
-
-    /// Sends hints for the home replicas that are unreachable or have timed out. A hint is marked
-    /// as counting toward the quorum only when necessary, because such hints never expire.
-    fn send_to_fallbacks(
-        &mut self,
-        reachability: ReachabilityFn<'_>,
-    ) -> SmallVec<[WriteToSend; 4]> {
-        let mut requests = SmallVec::new();
-        if !self.level.counts_fallbacks() || !self.home_replies.any(Reply::needs_fallback) {
-            return requests;
-        }
-
-        // Count hints toward the quorum only if the home replicas cannot form one by themselves,
-        // even when all pending requests succeed.
-        let counted = !self
-            .home_replies
-            .meets_level(self.level, |reply| *reply == ACKED || *reply == Reply::Pending);
-        let targets: SmallVec<[NodeNum; 4]> = self
-            .home_replies
-            .iter()
-            .filter(|(_, reply)| reply.needs_fallback())
-            .map(|(n, _)| n)
-            .collect();
-
-        for target in targets {
-            let existing = self.hints.sent_hints.iter().position(|h| h.target == target);
-            let to = match existing {
-                Some(i) if self.hints.sent_hints[i].counts_toward_quorum || !counted => continue,
-                // The quorum now depends on this hint, so tell its holder not to let it expire.
-                Some(i) => {
-                    let uncounted = self.hints.sent_hints.remove(i);
-                    self.hints.promoted_hints.push(uncounted);
-                    uncounted.holder
-                }
-                None => match self.choose_fallback(target, counted, reachability) {
-                    Some(to) => to,
-                    None => continue,
-                },
-            };
-            self.hints.sent_hints.push(WriteHint {
-                target,
-                holder: to,
-                counts_toward_quorum: counted,
-                is_stored: false,
-            });
-            requests.push(WriteToSend::Hint { to, target, counted });
-        }
-        requests
-    }
-
-    /// Chooses the node that stores the hint for `target`.
-    fn choose_fallback(
-        &self,
-        target: NodeNum,
-        counted: bool,
-        reachability: ReachabilityFn<'_>,
-    ) -> Option<NodeNum> {
-        // Prefer a fallback that does not hold a hint for this write yet, because two hints on the
-        // same node count as only one copy.
-        let busy = |n: NodeNum| self.hints.sent_hints.iter().any(|h| h.holder == n);
-        let free = self.fallbacks(reachability).find(|n| !busy(*n));
-
-        // While the slot moves, a new replica can stand in for an old one.
-        let gaining = || {
-            let is_free = |n: &NodeNum| {
-                !busy(*n)
-                    && !self.hints.has_refused(*n)
-                    && reachability(*n) == Reachability::Reachable
-            };
-            let is_needed = counted && self.placement().was_home(target);
-            let candidate = self.placement().gaining.iter().copied().find(is_free);
-            if is_needed { candidate } else { None }
-        };
-
-        // Try a node that timed out recently only if the quorum depends on this hint.
-        let last_resorts = || {
-            self.fallbacks_matching(|n| counted && reachability(n) != Reachability::Disconnected)
-        };
-        let free_last_resort = || last_resorts().find(|n| !busy(*n));
-
-        // A second hint on one node counts if the target of the first one acknowledges after all.
-        let shared = || self.fallbacks(reachability).chain(last_resorts()).next();
-        free.or_else(gaining).or_else(free_last_resort).or_else(shared)
     }
 }

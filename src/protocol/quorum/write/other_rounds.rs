@@ -1,0 +1,57 @@
+//! The rounds that a default write does not need: those of a linearizable write, of read repair,
+//! and of a write during which the topology changes.
+
+use std::sync::Arc;
+
+use a3_types::{Level, NodeNum, Record, Version};
+use smallvec::SmallVec;
+
+use super::{ACKED, WriteMachine, WriteRound, WriteToSend};
+use crate::quorum::ReachabilityFn;
+use crate::topology::ring::Placement;
+
+impl WriteMachine {
+    /// Creates a linearizable write, whose timestamp exceeds every version that was just read from
+    /// a majority. Any newer write must be concurrent, so this one is never restamped.
+    /// `live_before` says whether that read found a live value.
+    pub fn linearizable(placement: Arc<Placement>, version: Version, live_before: bool) -> Self {
+        Self {
+            round: WriteRound::Linearizable,
+            had_live_value: live_before,
+            ..Self::plain(placement, Level::Linearizable, version)
+        }
+    }
+
+    /// Creates a write that copies an existing record to the home replicas not listed in `have`.
+    pub fn write_back(
+        placement: Arc<Placement>,
+        level: Level,
+        record: &Record,
+        have: &[NodeNum],
+    ) -> Self {
+        let mut machine = Self::plain(placement, level, record.version);
+        machine.round = WriteRound::WriteBack { tombstone: record.is_tombstone() };
+        for node in machine.placement().home_replicas() {
+            if have.contains(&node) {
+                machine.home_replies.set(node, ACKED);
+            }
+        }
+        machine
+    }
+
+    /// Sends the write to the replicas of a newer topology, under the same version. Earlier
+    /// acknowledgements still count, except those of `excluded`: these nodes may have lost the
+    /// write.
+    pub fn switch_placement(
+        &mut self,
+        to: Arc<Placement>,
+        excluded: &[NodeNum],
+        reachability: ReachabilityFn<'_>,
+    ) -> SmallVec<[WriteToSend; 4]> {
+        self.home_replies.placement = Arc::clone(&to);
+        self.restart_round(
+            |n, reply| *reply == ACKED && to.is_home(n) && !excluded.contains(&n),
+            reachability,
+        )
+    }
+}
