@@ -54,13 +54,13 @@ mod tests;
 
 use std::sync::Arc;
 
-use a3_types::{Hlc, Level, NodeNum, ReplicaReply, ReplicaResult, ReplyError, Version};
+use a3_types::{Hlc, Level, NodeNum, ReplicaReply, ReplicaResult, Version};
 use smallvec::SmallVec;
 
-use self::skipped::SkippedReplicas;
+use self::skipped::{SkippedReplicas, skip_last_resorts};
 use super::hints::{WriteHint, WriteHints};
 use super::replies::{QuorumState, Replies, Reply};
-use crate::quorum::{Reachability, ReachabilityFn};
+use crate::quorum::ReachabilityFn;
 use crate::topology::ring::{Placement, WriteSet};
 
 /// A request that the driver must send.
@@ -145,35 +145,20 @@ impl WriteMachine {
         }
     }
 
-    /// Starts the round by sending the write to all reachable home replicas. Replicas that timed
-    /// out recently are included only if the quorum needs them. If no quorum is possible, nothing
-    /// is sent.
+    /// Starts the round. The home replicas get the write, and fallbacks get hints for those that are
+    /// down. If no quorum is possible, nothing is sent.
     pub fn start(&mut self, reachability: ReachabilityFn<'_>) -> SmallVec<[WriteToSend; 4]> {
-        let without_last_resort = |node| match reachability(node) {
-            Reachability::LastResort => Reachability::Disconnected,
-            state => state,
-        };
-        let mut requests = SmallVec::new();
+        let mut requests = self.send_to_home_replicas(&skip_last_resorts(reachability));
+        requests.extend(self.send_to_fallbacks(reachability));
+        requests.extend(self.ask_last_resorts_if_needed(reachability));
 
-        // The first pass leaves out replicas that timed out recently. The second includes them.
-        for homes in [&without_last_resort as ReachabilityFn<'_>, reachability] {
-            requests.extend(
-                self.home_replies
-                    .send_to_home_replicas(homes)
-                    .into_iter()
-                    .map(|to| WriteToSend::Write { to }),
-            );
-            requests.extend(self.send_to_fallbacks(reachability));
-            if self.state() != WriteState::Failed {
-                self.skipped = SkippedReplicas::new(self.home_replies.failed_nodes());
-                return requests;
-            }
+        if self.state() == WriteState::Failed {
+            // Nothing was sent yet. Fail now instead of leaving half a write behind.
+            self.home_replies.cancel_pending();
+            self.hints = WriteHints::default();
+            return SmallVec::new();
         }
-
-        // Nothing was sent yet. Fail now instead of leaving half a write behind.
-        self.home_replies.cancel_pending();
-        self.hints = WriteHints::default();
-        SmallVec::new()
+        requests
     }
 
     /// Handles a home replica's reply to `Write`.
@@ -212,12 +197,7 @@ impl WriteMachine {
             other => Reply::from_failure(other),
         };
 
-        let has_replied = !matches!(reply, Reply::Failed(ReplyError::Peer(_)));
-        if self.skipped.on_reply(from) && has_replied {
-            self.home_replies.set(from, reply);
-        } else {
-            self.home_replies.on_reply(from, reply);
-        }
+        self.record_reply(from, reply);
         self.send_to_fallbacks(reachability)
     }
 
@@ -229,12 +209,9 @@ impl WriteMachine {
         reachability: ReachabilityFn<'_>,
     ) -> SmallVec<[WriteToSend; 4]> {
         self.home_replies.mark_overdue(|node| silent.contains(&node));
-        let mut requests = self.send_to_fallbacks(reachability);
 
-        for to in self.skipped.ask(reachability) {
-            self.maybe_stored = true;
-            requests.push(WriteToSend::Write { to });
-        }
+        let mut requests = self.send_to_fallbacks(reachability);
+        requests.extend(self.ask_skipped_replicas(reachability));
         requests
     }
 
@@ -312,6 +289,14 @@ impl WriteMachine {
 
     pub fn replicas(&self) -> Vec<NodeNum> {
         self.placement().home_replicas().to_vec()
+    }
+
+    fn send_to_home_replicas(
+        &mut self,
+        reachability: ReachabilityFn<'_>,
+    ) -> SmallVec<[WriteToSend; 4]> {
+        let recipients = self.home_replies.send_to_home_replicas(reachability);
+        recipients.into_iter().map(|to| WriteToSend::Write { to }).collect()
     }
 
     /// Whether there are enough copies for the consistency level. `counts` selects the replies to
