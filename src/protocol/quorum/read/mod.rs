@@ -32,6 +32,7 @@ use a3_types::{
 };
 use smallvec::SmallVec;
 
+use self::order::RequestOrder;
 use crate::peers::health_view::ClusterHealthView;
 use crate::quorum::replies::{QuorumState, Replies, Reply};
 use crate::quorum::{Reachability, ReachabilityFn};
@@ -69,12 +70,7 @@ pub struct ReadMachine {
     wants_all_copies: bool,
     /// The highest purged version that any home replica has reported for the key's slot.
     purged_up_to: Version,
-    /// Home replicas that were last asked before a fallback replied.
-    asked_too_early: Vec<NodeNum>,
-    /// Early replies whose nodes have been asked again.
-    discarded_replies: Vec<(NodeNum, Option<RecordSummary>)>,
-    /// Requests to home replicas that count as pending, but wait for a fallback's reply.
-    postponed_requests: Vec<ReadToSend>,
+    order: RequestOrder,
 }
 
 impl ReadMachine {
@@ -90,9 +86,7 @@ impl ReadMachine {
             fetching_from: None,
             wants_all_copies,
             purged_up_to: Version::default(),
-            asked_too_early: Vec::new(),
-            discarded_replies: Vec::new(),
-            postponed_requests: Vec::new(),
+            order: RequestOrder::default(),
         }
     }
 

@@ -9,16 +9,30 @@
 //!   after that fallback's reply. A reply with a hint is no exception, as a newer one may have left.
 //! - A node has at most one open request, so its reply needs no tag.
 
-use a3_types::{Level, NodeNum, ReadPart};
+use a3_types::{Level, NodeNum, ReadPart, RecordSummary};
 use smallvec::SmallVec;
 
 use super::{ReadMachine, ReadToSend};
 use crate::quorum::{QuorumState, Reply};
 
+/// What a read remembers in order to ask its nodes in the right order. Only the first field is needed
+/// for safety. The other two are optimizations.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) struct RequestOrder {
+    /// Home replicas that were last asked before a fallback replied. They are asked again.
+    asked_too_early: Vec<NodeNum>,
+    /// Requests to home replicas that count as pending, but wait for a fallback's reply. This saves
+    /// asking them twice.
+    postponed_requests: Vec<ReadToSend>,
+    /// Early replies whose nodes have been asked again. They can still complete a strict quorum,
+    /// which saves waiting for the second reply.
+    discarded_replies: Vec<(NodeNum, Option<RecordSummary>)>,
+}
+
 impl ReadMachine {
     /// Whether this home replica will be asked once the fallbacks have replied or timed out.
     pub fn is_postponed(&self, node: NodeNum) -> bool {
-        self.postponed_requests.iter().any(|request| request.to == node)
+        self.order.postponed_requests.iter().any(|request| request.to == node)
     }
 
     /// Notes which home replicas were asked before a fallback's reply.
@@ -28,7 +42,7 @@ impl ReadMachine {
         }
 
         let contacted = self.replies.iter().map(|(node, _)| node);
-        self.asked_too_early = contacted
+        self.order.asked_too_early = contacted
             .filter(|node| self.placement().is_home(*node) && !self.is_postponed(*node))
             .collect();
     }
@@ -36,7 +50,7 @@ impl ReadMachine {
     /// Returns the home replicas whose replies are too early to count. A strict quorum needs no
     /// fallback, so it has none.
     pub(super) fn early_replies(&self) -> impl Iterator<Item = NodeNum> {
-        self.asked_too_early.iter().copied().filter(|node| {
+        self.order.asked_too_early.iter().copied().filter(|node| {
             matches!(self.replies.get(*node), Some(Reply::Given(_))) && !self.is_strict()
         })
     }
@@ -50,10 +64,10 @@ impl ReadMachine {
 
         for request in &requests {
             if let Some(Reply::Given(seen)) = self.replies.get(request.to) {
-                self.discarded_replies.push((request.to, *seen));
+                self.order.discarded_replies.push((request.to, *seen));
             }
             self.replies.set(request.to, Reply::Pending);
-            self.asked_too_early.retain(|node| *node != request.to);
+            self.order.asked_too_early.retain(|node| *node != request.to);
         }
         requests
     }
@@ -61,12 +75,12 @@ impl ReadMachine {
     /// Returns the finished read if the discarded replies complete a strict quorum, in which the
     /// order does not matter. This happens when all home replicas were merely slow.
     pub(super) fn finished_by_discarded_replies(&self) -> Option<Self> {
-        if self.discarded_replies.is_empty() {
+        if self.order.discarded_replies.is_empty() {
             return None;
         }
 
         let mut read = self.clone();
-        for (node, seen) in &self.discarded_replies {
+        for (node, seen) in &self.order.discarded_replies {
             if !matches!(read.replies.get(*node), Some(Reply::Given(_))) {
                 read.replies.set(*node, Reply::Given(*seen));
             }
@@ -84,10 +98,10 @@ impl ReadMachine {
             |(node, reply): (_, &_)| *reply == Reply::Pending && !self.placement().is_home(node);
 
         if self.level == Level::Quorum && self.replies.iter().any(is_expected_fallback) {
-            self.postponed_requests.extend(requests.iter().filter(|request| !request.hints));
+            self.order.postponed_requests.extend(requests.iter().filter(|request| !request.hints));
             requests.retain(|request| request.hints);
         } else {
-            requests.extend(self.postponed_requests.drain(..));
+            requests.extend(self.order.postponed_requests.drain(..));
         }
         requests
     }
