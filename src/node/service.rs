@@ -12,13 +12,7 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::Node;
-#[cfg(doc)]
-use super::kv::conditional::ConditionalWrites;
-#[cfg(doc)]
-use super::kv::coordinator::Coordinator;
-use super::kv::request::{
-    ConditionalPut, Failure, FailureKind, Get, Put, ReadResult, Receipt, Write,
-};
+use super::kv::request::{Failure, FailureKind, Get, ReadResult, Receipt, Write};
 #[cfg(doc)]
 use super::listing::Lister;
 use super::listing::{KeyPage, ListRequest, ListingFailure};
@@ -31,44 +25,49 @@ use super::watch::Watches;
 use super::watch::{ActiveWatch, Cursor, WatchError};
 
 impl Node {
-    /// Reads a key; see [`Coordinator::get`] and [`ConditionalWrites::get`].
+    /// Executes a plain or a conditional write. It waits `patience` beyond the write's deadline for
+    /// nodes that are not silent.
+    ///
+    /// # Errors
+    /// The failure includes the write's outcome: `applied`, `not_applied` or `unknown`. It is
+    /// [`FailureKind::NotReady`] until the node has joined. A clock that has not been compared with
+    /// its peers could be far ahead, and would produce a write that cannot be overwritten.
+    pub async fn write_patiently(
+        &self,
+        write: Write,
+        patience: Duration,
+    ) -> Result<Receipt, Failure> {
+        let result = match write {
+            Write::Plain(put) => {
+                self.check_joined(put.level)?;
+                let deadline = Deadline { at: put.deadline, patience };
+                self.coordinator.put_until(put, deadline, &mut None).await
+            }
+            Write::Conditional(put) => {
+                self.check_joined(Level::Linearizable)?;
+                let deadline = Deadline { at: put.deadline, patience };
+                // Boxed, so that the futures of plain writes stay small.
+                Box::pin(self.conditional.put_until(put, deadline)).await
+            }
+        };
+        result.map_err(|failure| self.with_replica_downtime(failure))
+    }
+
+    /// Reads a key. It waits `patience` beyond the read's deadline for nodes that are not silent.
+    ///
+    /// `begin_wait` is called before waiting for replicas that are short of memory. It returns a
+    /// new deadline, and can let other operations run in the meantime.
     ///
     /// # Errors
     /// Fails if too few replicas replied, or the node has no topology yet
     /// ([`FailureKind::NotReady`]).
-    pub async fn get(&self, get: Get) -> Result<ReadResult, Failure> {
-        let deadline = get.deadline;
-        self.get_with_backpressure(get, || deadline).await
-    }
-
-    /// Like [`Self::get`], but calls `begin_wait` before waiting for replicas that are short of
-    /// memory. The callback returns a new deadline, and can let other operations run in the
-    /// meantime.
-    ///
-    /// # Errors
-    /// See [`Self::get`].
-    pub async fn get_with_backpressure(
-        &self,
-        get: Get,
-        begin_wait: impl FnOnce() -> Instant,
-    ) -> Result<ReadResult, Failure> {
-        self.get_patiently(get, Duration::ZERO, begin_wait).await
-    }
-
-    /// Like [`Self::get_with_backpressure`], but waits `patience` beyond the read's deadline for
-    /// nodes that are not silent.
-    ///
-    /// # Errors
-    /// See [`Self::get`].
     pub async fn get_patiently(
         &self,
         get: Get,
         patience: Duration,
         begin_wait: impl FnOnce() -> Instant,
     ) -> Result<ReadResult, Failure> {
-        let read = |Deadline { at, patience }| {
-            self.get_once(Get { deadline: at, ..get.clone() }, patience)
-        };
+        let read = |deadline| self.get_once(get.clone(), deadline);
         self.coordinator
             .backpressure
             .read(read, Deadline { at: get.deadline, patience }, begin_wait)
@@ -76,31 +75,12 @@ impl Node {
             .map_err(|failure| self.with_replica_downtime(failure))
     }
 
-    async fn get_once(&self, get: Get, patience: Duration) -> Result<ReadResult, Failure> {
+    async fn get_once(&self, get: Get, deadline: Deadline) -> Result<ReadResult, Failure> {
         match get.level {
             // Boxed to keep the future small for reads at other levels.
-            Level::Linearizable => Box::pin(self.conditional.get_patiently(get, patience)).await,
-            _ => self.coordinator.get_patiently(get, patience).await,
+            Level::Linearizable => Box::pin(self.conditional.get_until(get, deadline)).await,
+            _ => self.coordinator.get_until(get, deadline).await,
         }
-    }
-
-    /// Writes a key; see [`Coordinator::put`].
-    ///
-    /// # Errors
-    /// Besides the coordinator's errors, it returns [`FailureKind::NotReady`] until the node has
-    /// joined. A clock that has not been compared with its peers could be far ahead, and would
-    /// produce a write that cannot be overwritten.
-    pub async fn put(&self, put: Put) -> Result<Receipt, Failure> {
-        self.write(Write::Plain(put)).await
-    }
-
-    /// Writes a key if a condition holds, and at most once per `Idempotency-Key`; see
-    /// [`ConditionalWrites::put`].
-    ///
-    /// # Errors
-    /// Besides the proposer's errors, it returns [`FailureKind::NotReady`] like [`Self::put`].
-    pub async fn put_if(&self, put: ConditionalPut) -> Result<Receipt, Failure> {
-        self.write(Write::Conditional(put)).await
     }
 
     /// Returns this node's number and the best home replica for a request: the nearest one for a
@@ -195,38 +175,6 @@ impl Node {
         self.watches
             .long_poll(&get.key, deadline, duration, is_new, || self.is_stopping(), read)
             .await
-    }
-
-    /// Executes a plain or a conditional write.
-    ///
-    /// # Errors
-    /// See [`Self::put`] and [`Self::put_if`].
-    pub async fn write(&self, write: Write) -> Result<Receipt, Failure> {
-        self.write_patiently(write, Duration::ZERO).await
-    }
-
-    /// Like [`Self::write`], but waits `patience` beyond the write's deadline for nodes that are
-    /// not silent.
-    ///
-    /// # Errors
-    /// See [`Self::put`] and [`Self::put_if`].
-    pub async fn write_patiently(
-        &self,
-        write: Write,
-        patience: Duration,
-    ) -> Result<Receipt, Failure> {
-        let result = match write {
-            Write::Plain(put) => {
-                self.check_joined(put.level)?;
-                self.coordinator.put_retryable(put, patience, &mut None).await
-            }
-            Write::Conditional(put) => {
-                self.check_joined(Level::Linearizable)?;
-                // Boxed, so that the futures of plain writes stay small.
-                Box::pin(self.conditional.put_patiently(put, patience)).await
-            }
-        };
-        result.map_err(|failure| self.with_replica_downtime(failure))
     }
 
     /// Returns a verified copy of this node's whole database. A node that is being rebuilt or has

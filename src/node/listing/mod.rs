@@ -296,7 +296,7 @@ impl Lister {
     async fn read_at_quorum(&self, key: &Key, deadline: Deadline) -> Result<ReadResult, Failure> {
         let purpose = ReadPurpose::Value;
         let get = Get { key: key.clone(), level: Level::Quorum, deadline: deadline.at, purpose };
-        self.coordinator.read(get, deadline.patience).await
+        self.coordinator.read(get, deadline).await
     }
 
     fn coverage_of(&self, key: &Key, found: &ReadResult) -> Coverage {

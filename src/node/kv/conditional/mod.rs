@@ -87,18 +87,10 @@ impl ConditionalWrites {
     }
 
     /// Applies a write if its condition holds, and at most once per `Idempotency-Key`.
-    ///
-    /// # Errors
-    /// After [`FailureKind::TimedOut`], the outcome is unknown. Any other error means that nothing
-    /// was written.
-    pub async fn put(self: &Arc<Self>, put: ConditionalPut) -> Result<Receipt, Failure> {
-        self.put_patiently(put, Duration::ZERO).await
-    }
-
-    pub(crate) async fn put_patiently(
+    pub(crate) async fn put_until(
         self: &Arc<Self>,
         put: ConditionalPut,
-        patience: Duration,
+        deadline: Deadline,
     ) -> Result<Receipt, Failure> {
         let is_delete = put.edit.is_delete();
         let started_at = self.coordinator.begin_operation();
@@ -106,9 +98,9 @@ impl ConditionalWrites {
         let backpressure = &self.coordinator.backpressure;
         let mut permit = None;
         let result = loop {
-            let result = Box::pin(self.submit(put.clone(), patience)).await;
+            let result = Box::pin(self.submit(put.clone(), deadline)).await;
             let is_overloaded = result.as_ref().is_err_and(|f| f.is_overloaded(put.edit.size()));
-            if !is_overloaded || !backpressure.wait_to_retry(&mut permit, put.deadline).await {
+            if !is_overloaded || !backpressure.wait_to_retry(&mut permit, deadline.at).await {
                 break result;
             }
         };
@@ -120,9 +112,8 @@ impl ConditionalWrites {
     async fn submit(
         self: &Arc<Self>,
         put: ConditionalPut,
-        patience: Duration,
+        deadline: Deadline,
     ) -> Result<Receipt, Failure> {
-        let deadline = Deadline { at: put.deadline, patience };
         let (verdict, placement) =
             self.route_proposal(self.new_proposal(put), None, deadline).await?;
         self.metrics.record_verdict(&verdict);

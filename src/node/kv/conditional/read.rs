@@ -7,7 +7,6 @@
 //! like a write, and returns it once a majority has accepted it.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use a3_types::{Condition, Edit, Key, Level, NewContent, NodeNum, OpId, Proposal, Verdict};
 use tokio::time::Instant;
@@ -18,29 +17,21 @@ use crate::shared::deadline::Deadline;
 
 impl ConditionalWrites {
     /// Reads a key at `linearizable`.
-    ///
-    /// # Errors
-    /// Fails if too few home replicas replied, or the register could not decide an expiry in time.
-    pub async fn get(self: &Arc<Self>, get: Get) -> Result<ReadResult, Failure> {
-        self.get_patiently(get, Duration::ZERO).await
-    }
-
-    pub(crate) async fn get_patiently(
+    pub(crate) async fn get_until(
         self: &Arc<Self>,
         get: Get,
-        patience: Duration,
+        deadline: Deadline,
     ) -> Result<ReadResult, Failure> {
         let level = get.level;
         let started_at = self.coordinator.begin_operation();
-        let result = self.read(get, patience).await;
+        let result = self.read(get, deadline).await;
         self.coordinator.record_read(level, started_at, &result);
         result
     }
 
-    async fn read(self: &Arc<Self>, get: Get, patience: Duration) -> Result<ReadResult, Failure> {
+    async fn read(self: &Arc<Self>, get: Get, deadline: Deadline) -> Result<ReadResult, Failure> {
         let key = get.key.clone();
-        let deadline = Deadline { at: get.deadline, patience };
-        let found = self.coordinator.read(get, patience).await?;
+        let found = self.coordinator.read(get, deadline).await?;
         if !found.record.as_ref().is_some_and(|record| record.version.is_expiry()) {
             return Ok(found);
         }

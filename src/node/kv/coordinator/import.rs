@@ -29,7 +29,6 @@
 
 use std::cmp::Ordering;
 use std::sync::Arc;
-use std::time::Duration;
 
 use a3_ports::{CallKind, Refusal, ReplicaReply};
 use a3_protocol::quorum::{
@@ -183,17 +182,17 @@ impl Coordinator {
     pub(crate) async fn import_new(
         self: &Arc<Self>,
         put: Put,
-        patience: Duration,
+        deadline: Deadline,
         earlier_attempt: &mut Option<Arc<Mutex<ActiveImport>>>,
     ) -> Result<ImportOutcome, Failure> {
         if let Some(import) = earlier_attempt {
-            return self.import(import, Deadline { at: put.deadline, patience }).await;
+            return self.import(import, deadline).await;
         }
 
         let key = put.key.clone();
         let mut record = None;
         let is_value = put.content != NewContent::Tombstone;
-        let result = self.put_retryable(put, patience, &mut record).await;
+        let result = self.put_until(put, deadline, &mut record).await;
         *earlier_attempt =
             record.map(|record| Arc::new(Mutex::new(ActiveImport::already_sent(key, record))));
 
@@ -320,7 +319,7 @@ impl Coordinator {
             purpose: ReadPurpose::Value,
         };
         let ReadResult { record: existing, purged_up_to, strict, .. } =
-            self.read(get, deadline.patience).await?;
+            self.read(get, deadline).await?;
         import.update_skip_reason(existing.as_ref(), purged_up_to);
 
         if let Some(existing) = &existing

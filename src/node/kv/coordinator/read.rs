@@ -13,7 +13,6 @@
 //! progress.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use a3_ports::{CallKind, ReplicaReply, ReplicaRequest};
 use a3_protocol::quorum::{QuorumState, ReadMachine, ReadToSend, WriteMachine};
@@ -47,22 +46,14 @@ enum ReadOutcome {
 
 impl Coordinator {
     /// Reads a key at any level but `linearizable`.
-    ///
-    /// # Errors
-    /// Fails if too few replicas replied for the level, or their differences could not be repaired
-    /// in time.
-    pub async fn get(&self, get: Get) -> Result<ReadResult, Failure> {
-        self.get_patiently(get, Duration::ZERO).await
-    }
-
-    pub(crate) async fn get_patiently(
+    pub(crate) async fn get_until(
         &self,
         get: Get,
-        patience: Duration,
+        deadline: Deadline,
     ) -> Result<ReadResult, Failure> {
         let level = get.level;
         let started_at = self.begin_operation();
-        let result = self.read(get, patience).await;
+        let result = self.read(get, deadline).await;
         self.record_read(level, started_at, &result);
         result
     }
@@ -78,10 +69,9 @@ impl Coordinator {
         self.metrics.record_operation(ClientOperation::Get, level, elapsed, result.is_err());
     }
 
-    /// Like [`Self::get`], but accepts any level. If a linearizable read finds that the value has
-    /// expired, the caller must confirm the expiry through Paxos before reporting it to a client.
-    pub(crate) async fn read(&self, get: Get, patience: Duration) -> Result<ReadResult, Failure> {
-        let deadline = Deadline { at: get.deadline, patience };
+    /// Like [`Self::get_until`], but accepts any level. If a linearizable read finds that the value
+    /// has expired, the caller must confirm the expiry through Paxos before reporting it to a client.
+    pub(crate) async fn read(&self, get: Get, deadline: Deadline) -> Result<ReadResult, Failure> {
         let mut ring = self.parts.ring_for(get.level)?;
         loop {
             // Ask R replicas, and wait until the state machine has an outcome. The loop starts over

@@ -9,7 +9,6 @@
 //! the others time out, the outcome is `unknown`, because repair may still spread that copy.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use a3_ports::{CallKind, PeerError, ReplicaReply};
 use a3_protocol::quorum::{WriteMachine, WriteState, WriteToSend};
@@ -39,50 +38,21 @@ enum WriteOutcome {
 }
 
 impl Coordinator {
-    /// Writes a value or a tombstone.
-    ///
-    /// # Errors
-    /// The failure includes the write's outcome: `applied`, `not_applied` or `unknown`.
-    pub async fn put(&self, put: Put) -> Result<Receipt, Failure> {
-        self.put_retryable(put, Duration::ZERO, &mut None).await
-    }
-
-    /// Like [`Self::put`], but with patience. If the write fails but may have reached a replica,
-    /// its record is left in `maybe_stored` so that a retry can reuse the version.
-    pub(crate) async fn put_retryable(
+    /// Writes a value or a tombstone. If the write fails but may have reached a replica, its record
+    /// is left in `maybe_stored` so that a retry can reuse the version.
+    pub(crate) async fn put_until(
         &self,
         put: Put,
-        patience: Duration,
+        deadline: Deadline,
         maybe_stored: &mut Option<Record>,
     ) -> Result<Receipt, Failure> {
         let level = put.level;
         let is_delete = matches!(put.content, NewContent::Tombstone);
-        let deadline = Deadline { at: put.deadline, patience };
 
         let started_at = self.begin_operation();
         let result = self.write(put, deadline, maybe_stored).await;
         self.record_write(is_delete, level, started_at, &result);
         result
-    }
-
-    /// Records a client's write in the metrics.
-    pub(crate) fn record_write(
-        &self,
-        is_delete: bool,
-        level: Level,
-        started_at: Instant,
-        result: &Result<Receipt, Failure>,
-    ) {
-        let operation = if is_delete { ClientOperation::Delete } else { ClientOperation::Put };
-        let failure = result.as_ref().err().filter(|failure| !failure.kind.is_normal_result());
-        self.metrics.record_operation(operation, level, started_at.elapsed(), failure.is_some());
-
-        if let Some(failure) = failure {
-            self.metrics.record_write_failure(failure.outcome.unwrap_or(Outcome::NotApplied));
-        }
-        if result.as_ref().is_ok_and(|receipt| !receipt.strict) {
-            self.metrics.non_strict_writes.increment(1);
-        }
     }
 
     async fn write(
@@ -317,6 +287,26 @@ impl Coordinator {
             in_flight.on_sent(to, now, timeout + transfer_allowance);
             debug_log::request_sent(to, target, &write.key, write.machine.version());
             write.send(&*self.parts.peers, outgoing, Some(write.deadline.end()));
+        }
+    }
+
+    /// Records a client's write in the metrics.
+    pub(crate) fn record_write(
+        &self,
+        is_delete: bool,
+        level: Level,
+        started_at: Instant,
+        result: &Result<Receipt, Failure>,
+    ) {
+        let operation = if is_delete { ClientOperation::Delete } else { ClientOperation::Put };
+        let failure = result.as_ref().err().filter(|failure| !failure.kind.is_normal_result());
+        self.metrics.record_operation(operation, level, started_at.elapsed(), failure.is_some());
+
+        if let Some(failure) = failure {
+            self.metrics.record_write_failure(failure.outcome.unwrap_or(Outcome::NotApplied));
+        }
+        if result.as_ref().is_ok_and(|receipt| !receipt.strict) {
+            self.metrics.non_strict_writes.increment(1);
         }
     }
 

@@ -113,7 +113,7 @@ impl Node {
                 let key = line.key.clone();
                 let content = content.clone();
                 let put = Put { key, content, level, deadline: deadline.at };
-                self.coordinator.import_new(put, deadline.patience, earlier_attempt).await?
+                self.coordinator.import_new(put, deadline, earlier_attempt).await?
             }
             LineWrite::IfAbsent(content, idempotency) => {
                 let write = self.import_if_absent(

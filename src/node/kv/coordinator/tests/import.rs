@@ -413,17 +413,18 @@ async fn all_attempts_of_a_new_write_have_one_version() {
     };
 
     set_others(Mode::Down);
-    assert!(world.coordinator.import_new(put(), Duration::ZERO, &mut sent).await.is_err());
+    assert!(world.coordinator.import_new(put(), put().deadline.into(), &mut sent).await.is_err());
     assert!(sent.is_none(), "nothing was stored");
 
     set_others(Mode::Silent);
-    let failure = world.coordinator.import_new(put(), Duration::ZERO, &mut sent).await.unwrap_err();
+    let failure =
+        world.coordinator.import_new(put(), put().deadline.into(), &mut sent).await.unwrap_err();
     assert_eq!(failure.outcome, Some(Outcome::Unknown));
     let first = world.record_on(1, &key).unwrap();
 
     set_others(Mode::Up);
     assert_eq!(
-        world.coordinator.import_new(put(), Duration::ZERO, &mut sent).await.unwrap(),
+        world.coordinator.import_new(put(), put().deadline.into(), &mut sent).await.unwrap(),
         STORED
     );
     assert_eq!(
@@ -433,7 +434,7 @@ async fn all_attempts_of_a_new_write_have_one_version() {
 
     world.put(&key, "newer", Level::Quorum).await.unwrap();
     assert_eq!(
-        world.coordinator.import_new(put(), Duration::ZERO, &mut sent).await.unwrap(),
+        world.coordinator.import_new(put(), put().deadline.into(), &mut sent).await.unwrap(),
         OLDER
     );
     assert_eq!(world.get(&key, Level::Quorum).await.unwrap(), Some("newer".into()));
