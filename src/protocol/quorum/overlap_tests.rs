@@ -320,15 +320,15 @@ impl World {
     fn time_out(&mut self, index: usize) {
         self.calls[index].has_timed_out = true;
 
-        let silent = [self.calls[index].to];
+        let timed_out = [self.calls[index].to];
         let reachability = self.suspicion.reachability();
         match &mut self.operation {
             Operation::Write(machine, _) => {
-                let requests = machine.on_replica_timeout(&silent, &reachability);
+                let requests = machine.on_replica_timeout(&timed_out, &reachability);
                 self.continue_write(&requests);
             }
             Operation::Read(machine) => {
-                let requests = machine.on_replica_timeout(&silent, &reachability);
+                let requests = machine.on_replica_timeout(&timed_out, &reachability);
                 self.send_reads(&requests);
             }
             Operation::Idle => unreachable!("only an operation has calls"),

@@ -140,9 +140,9 @@ impl<T> Replies<T> {
     }
 
     /// Marks the pending requests to these nodes as timed out.
-    pub(super) fn mark_overdue(&mut self, is_silent: impl Fn(NodeNum) -> bool) {
+    pub(super) fn mark_overdue(&mut self, has_timed_out: impl Fn(NodeNum) -> bool) {
         for (node, reply) in &mut self.by_node {
-            if matches!(reply, Reply::Pending) && is_silent(*node) {
+            if matches!(reply, Reply::Pending) && has_timed_out(*node) {
                 *reply = Reply::Overdue;
             }
         }
@@ -207,11 +207,11 @@ impl<T> Replies<T> {
         if self.any(Reply::lacks_space) { None } else { Some(false) }
     }
 
-    /// Whether a majority can be reached only by waiting for a replica that is slow or `silent`.
-    pub(crate) fn needs_slow_replica(&self, silent: &[NodeNum]) -> bool {
+    /// Whether a majority can be reached only by waiting for a replica that is slow or `timed_out`.
+    pub(crate) fn needs_slow_replica(&self, timed_out: &[NodeNum]) -> bool {
         let is_timely = |node| match self.get(node) {
             Some(Reply::Given(_)) => true,
-            Some(Reply::Pending) => !silent.contains(&node),
+            Some(Reply::Pending) => !timed_out.contains(&node),
             _ => false,
         };
         !self.placement.meets(Level::Quorum, is_timely)

@@ -396,8 +396,8 @@ impl Coordinator {
                     RequestEvent::Reply(tag, reply) => {
                         machine.on_write_reply(tag.replying_node(), &reply, &reachability)
                     }
-                    RequestEvent::NodesTimedOut(silent) => {
-                        machine.on_replica_timeout(&silent, &reachability)
+                    RequestEvent::NodesTimedOut(timed_out) => {
+                        machine.on_replica_timeout(&timed_out, &reachability)
                     }
                     RequestEvent::DeadlinePassed => {
                         return Err(import_failure(&machine, FailureKind::TimedOut));

@@ -193,14 +193,14 @@ impl RequestsInFlight {
 
     /// Returns the nodes whose timeouts are due, and have not been returned before.
     fn take_timeouts(&mut self, is_due: impl Fn(Instant) -> bool) -> SmallVec<[NodeNum; 4]> {
-        let mut silent = SmallVec::new();
+        let mut timed_out = SmallVec::new();
         for request in &mut self.pending {
             if request.times_out_at.is_some_and(&is_due) {
                 request.times_out_at = None;
-                silent.push(request.node);
+                timed_out.push(request.node);
             }
         }
-        silent
+        timed_out
     }
 }
 

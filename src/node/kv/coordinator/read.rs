@@ -162,8 +162,8 @@ impl Coordinator {
                     steps::record_read_quorum(&read.inbox, &read.machine, tag);
                     requests
                 }
-                RequestEvent::NodesTimedOut(silent) => {
-                    read.machine.on_replica_timeout(&silent, &reachability)
+                RequestEvent::NodesTimedOut(timed_out) => {
+                    read.machine.on_replica_timeout(&timed_out, &reachability)
                 }
                 RequestEvent::DeadlinePassed if read.machine.on_deadline() == QuorumState::Met => {
                     return ReadOutcome::Finished(QuorumState::Met);

@@ -253,8 +253,8 @@ impl Coordinator {
                     return WriteOutcome::NewerTopology(topology);
                 }
                 RequestEvent::Reply(tag, reply) => write.on_reply(tag, &reply, &reachability),
-                RequestEvent::NodesTimedOut(silent) => {
-                    write.machine.on_replica_timeout(&silent, &reachability)
+                RequestEvent::NodesTimedOut(timed_out) => {
+                    write.machine.on_replica_timeout(&timed_out, &reachability)
                 }
                 RequestEvent::DeadlinePassed => return WriteOutcome::TimedOut,
             };

@@ -237,10 +237,10 @@ impl ImportMachine {
     /// Handles home replicas that have timed out.
     pub fn on_replica_timeout(
         &mut self,
-        silent: &[NodeNum],
+        timed_out: &[NodeNum],
         reachability: ReachabilityFn<'_>,
     ) -> SmallVec<[WriteToSend; 4]> {
-        self.home_replies.mark_overdue(|node| silent.contains(&node));
+        self.home_replies.mark_overdue(|node| timed_out.contains(&node));
         self.send_to_fallbacks(reachability)
     }
 

@@ -58,7 +58,7 @@ pub struct ReadMachine {
     /// Reachable home replicas in the order in which they are asked.
     candidates: SmallVec<[NodeNum; 4]>,
     /// Home replicas that are disconnected or slow. The connected ones serve as a last resort.
-    unreachable_replicas: SmallVec<[NodeNum; 4]>,
+    avoided_replicas: SmallVec<[NodeNum; 4]>,
     /// The newest full record received so far.
     record: Option<Record>,
     /// A cached record from an earlier read. It is used only if a replica confirms that it is
@@ -80,7 +80,7 @@ impl ReadMachine {
             level,
             now,
             candidates: SmallVec::new(),
-            unreachable_replicas: SmallVec::new(),
+            avoided_replicas: SmallVec::new(),
             record: None,
             cached_record: None,
             fetching_from: None,
@@ -116,7 +116,7 @@ impl ReadMachine {
             match reachability(node) {
                 Reachability::Reachable => self.candidates.push(node),
                 Reachability::Disconnected | Reachability::LastResort | Reachability::Slow => {
-                    self.unreachable_replicas.push(node)
+                    self.avoided_replicas.push(node)
                 }
             }
         }
@@ -187,11 +187,11 @@ impl ReadMachine {
     /// Handles nodes that have timed out, by asking others instead.
     pub fn on_replica_timeout(
         &mut self,
-        silent: &[NodeNum],
+        timed_out: &[NodeNum],
         reachability: ReachabilityFn<'_>,
     ) -> SmallVec<[ReadToSend; 4]> {
-        self.replies.mark_overdue(|node| silent.contains(&node));
-        if let Some(node) = self.fetching_from.take_if(|node| silent.contains(node)) {
+        self.replies.mark_overdue(|node| timed_out.contains(&node));
+        if let Some(node) = self.fetching_from.take_if(|node| timed_out.contains(node)) {
             // It is safe to discard this node's reply. If its version was ever acknowledged or
             // read, a majority has it, so another replica will report it too.
             self.replies.set(node, Reply::Overdue);
@@ -293,7 +293,7 @@ impl ReadMachine {
         };
 
         let unreachable = self
-            .uncontacted_nodes(&self.unreachable_replicas)
+            .uncontacted_nodes(&self.avoided_replicas)
             .map(|node| (node, ReplyError::Peer(PeerError::Unreachable)));
         self.replies.failures(no_hint).into_iter().chain(unreachable).collect()
     }
@@ -347,7 +347,7 @@ impl ReadMachine {
         let stand_ins = gaining.filter(|node| self.replies.get(**node).is_some_and(&counts));
         let failed_homes = set.iter().filter(|node| match self.replies.get(**node) {
             Some(reply) => reply.needs_fallback(),
-            None => self.unreachable_replicas.contains(node),
+            None => self.avoided_replicas.contains(node),
         });
         stand_ins.zip(failed_homes).count()
     }
@@ -368,7 +368,7 @@ impl ReadMachine {
         }
 
         let is_connected = |node: &NodeNum| reachability(*node) != Reachability::Disconnected;
-        if let Some(home) = self.uncontacted_nodes(&self.unreachable_replicas).find(is_connected) {
+        if let Some(home) = self.uncontacted_nodes(&self.avoided_replicas).find(is_connected) {
             return Some((home, true));
         }
         self.uncontacted_nodes(fallbacks).find(is_connected).map(|fallback| (fallback, false))

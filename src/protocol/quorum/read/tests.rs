@@ -396,7 +396,7 @@ fn recently_silent_node_is_asked_as_a_last_resort() {
 }
 
 #[test]
-fn failure_lists_unasked_and_unreachable_replicas() {
+fn failure_lists_unasked_and_avoided_replicas() {
     let mut machine = machine(&[1, 2], &[3], Level::All);
     assert!(machine.start(&ClusterHealthView::new(n(1)), &down(&[2])).is_empty());
     assert_eq!(machine.state(), QuorumState::Failed);

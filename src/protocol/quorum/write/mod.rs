@@ -205,10 +205,10 @@ impl WriteMachine {
     /// the replicas that were skipped get the write after all.
     pub fn on_replica_timeout(
         &mut self,
-        silent: &[NodeNum],
+        timed_out: &[NodeNum],
         reachability: ReachabilityFn<'_>,
     ) -> SmallVec<[WriteToSend; 4]> {
-        self.home_replies.mark_overdue(|node| silent.contains(&node));
+        self.home_replies.mark_overdue(|node| timed_out.contains(&node));
 
         let mut requests = self.send_to_fallbacks(reachability);
         requests.extend(self.ask_skipped_replicas(reachability));

@@ -4,7 +4,7 @@
 mod abandoned;
 mod batches;
 mod idempotency;
-mod silent_replicas;
+mod timed_out_replicas;
 
 use a3_types::{
     Condition, Edit, Floor, Hlc, IdempotencyId, NewContent, NodeNum, PeerError, Proposal, Refusal,

@@ -1,4 +1,4 @@
-//! Abandons a preempted round that only a silent replica could still complete.
+//! Abandons a preempted round that only a replica that has timed out could still complete.
 //!
 //! Suppose that n3 is cut off, and n1 and n2 both propose. n1 votes for its own ballot, and n2
 //! rejects it. Only n3 could break the tie, so n1 would wait for it until the deadline. A higher
@@ -10,8 +10,8 @@ use super::{ProposerMachine, ProposerPhase, ProposerStep};
 
 impl ProposerMachine {
     /// Handles replicas that have not replied within their timeout. A late reply still counts.
-    pub fn on_replica_timeout(&mut self, silent: &[NodeNum]) -> ProposerStep {
-        self.silent_replicas.extend(silent);
+    pub fn on_replica_timeout(&mut self, timed_out: &[NodeNum]) -> ProposerStep {
+        self.timed_out_replicas.extend(timed_out);
         if self.should_abandon_round() { self.on_majority_lost() } else { ProposerStep::Wait }
     }
 
@@ -26,11 +26,11 @@ impl ProposerMachine {
         }
 
         match &self.phase {
-            ProposerPhase::Prepare(replies) => replies.needs_slow_replica(&self.silent_replicas),
+            ProposerPhase::Prepare(replies) => replies.needs_slow_replica(&self.timed_out_replicas),
             // The rival may build on our proposal. Unless stored results can tell the next ballot
             // what became of it, only the missing reply can prevent an unknown outcome.
             ProposerPhase::Accept { replies, .. } => {
-                self.stores_all_results() && replies.needs_slow_replica(&self.silent_replicas)
+                self.stores_all_results() && replies.needs_slow_replica(&self.timed_out_replicas)
             }
             ProposerPhase::Idle | ProposerPhase::Write { .. } => false,
         }
