@@ -7,7 +7,8 @@
 //!
 //! Read in this order:
 //! 1. [`topology::ring`]: which nodes store a key.
-//! 2. [`replica`] and [`quorum`]: how a replica handles a write, and when a request has succeeded.
+//! 2. [`replica`], [`quorum`] and [`fallback`]: how a node handles a write, and when a request has
+//!    succeeded.
 //! 3. [`peers::gossip`] and [`peers::health`]: how failures are detected.
 //! 4. [`repair`]: how replicas converge again, and when a tombstone can be purged.
 //! 5. [`register`]: how Paxos lets exactly one of many conditional writes win.
@@ -18,6 +19,7 @@
 //! one and run it with `cargo test --doc`.
 
 pub mod access;
+pub mod fallback;
 pub mod faults;
 mod former_names;
 pub mod listing;

@@ -105,7 +105,7 @@ const REQUIRED_EVENTS: &[&str] = &[
     "linearizable write: clock skew",
     "plain write: written, not strict",
     "plain read: read, not strict",
-    "three nodes: sloppy reads were checked",
+    "three nodes: sloppy requests were checked",
     "counters: added",
     "counters: merged",
     "counters: out of range",

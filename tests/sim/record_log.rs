@@ -52,6 +52,7 @@ pub(crate) struct RecordLog {
     purged_tombstone: Mutex<BTreeMap<Key, (Version, Hlc)>>,
     /// Tombstones that an import may write over its own record: see [`Self::allow_retraction`].
     retractions: Mutex<BTreeSet<(Key, Version)>>,
+    versions_below_newer_hints: Mutex<BTreeSet<Version>>,
 }
 
 impl RecordLog {
@@ -84,6 +85,15 @@ impl RecordLog {
                 StoredContent::of(record, self.touches),
             ));
         }
+    }
+
+    /// Records that a fallback reported a newer hint, or its handoff floor, for this version.
+    pub(crate) fn hinted_below_newer(&self, version: Version) {
+        self.versions_below_newer_hints.lock().insert(version);
+    }
+
+    pub(crate) fn was_hinted_below_newer(&self, version: Version) -> bool {
+        self.versions_below_newer_hints.lock().contains(&version)
     }
 
     /// Records that a disk purged the key's tombstone.

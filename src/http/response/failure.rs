@@ -2,6 +2,7 @@
 
 use a3_node::kv::request::{Failure, FailureKind, Outcome};
 use a3_protocol::topology::ring::Placement;
+use a3_types::ReplyError::{NewerVersion, NoReply, NotAsked};
 use a3_types::{Degradation, Level, NodeNum, PeerError, Refusal, ReplyError, UpdateError, Version};
 
 use super::wait::{TIMEOUT_ADVICE, Wait};
@@ -117,7 +118,8 @@ fn explain_shortage(failure: &Failure, advice: &str) -> String {
 /// Whether some replicas were merely late, and enough remain without those that really failed.
 fn could_succeed_later(failure: &Failure) -> bool {
     let Failure { failed, level, placement: Some(placement), .. } = failure else { return false };
-    let is_usable = |node| failed.iter().all(|(other, error)| *other != node || error.is_late());
+    let may_ack = |error: &ReplyError| error.is_late() || *error == NewerVersion;
+    let is_usable = |node| failed.iter().all(|(other, error)| *other != node || may_ack(error));
 
     failed.iter().any(|(_, error)| error.is_late()) && placement.meets(*level, is_usable)
 }
@@ -168,8 +170,14 @@ fn describe_shortage(failure: &Failure) -> String {
         text.push_str(&format!("; {fault}"));
     }
     for (fallback, error) in failed.iter().filter(|(node, _)| !placement.is_home(*node)) {
-        if let ReplyError::Refused(refusal) = error {
-            text.push_str(&format!("; the fallback {fallback} rejected the hint: {refusal}"));
+        match error {
+            ReplyError::Refused(refusal) => {
+                text.push_str(&format!("; the fallback {fallback} rejected the hint: {refusal}"));
+            }
+            ReplyError::Other(reason) => {
+                text.push_str(&format!("; the fallback {fallback} does not count: {reason}"));
+            }
+            _ => {}
         }
     }
 
@@ -199,7 +207,9 @@ struct ReplicaShortfall {
 /// Those replicas therefore count as available, unless the operation timed out.
 fn find_shortfall(failure: &Failure, placement: &Placement) -> Option<ReplicaShortfall> {
     let is_available = |node: &&NodeNum| match failure.kind {
-        FailureKind::TimedOut => failure.acked.contains(node),
+        FailureKind::TimedOut => {
+            failure.acked.contains(node) || failure.failed.contains(&(**node, NewerVersion))
+        }
         _ => failed_home_replicas(failure, placement).all(|(failed, _)| failed != *node),
     };
 
@@ -216,13 +226,14 @@ fn find_shortfall(failure: &Failure, placement: &Placement) -> Option<ReplicaSho
     None
 }
 
-/// Returns the home replicas that are known to have failed, along with their errors.
+/// Returns the home replicas that are known to have failed, along with their errors. One with a
+/// newer version is not among them, because it would have stored the restamped write.
 fn failed_home_replicas<'a>(
     failure: &'a Failure,
     placement: &'a Placement,
 ) -> impl Iterator<Item = &'a (NodeNum, ReplyError)> {
     failure.failed.iter().filter(|(node, error)| {
-        placement.is_home(*node) && !matches!(error, ReplyError::NotAsked | ReplyError::NoReply)
+        placement.is_home(*node) && !matches!(error, NotAsked | NoReply | NewerVersion)
     })
 }
 
@@ -330,8 +341,9 @@ mod tests {
         let placement = Placement { write_sets: write_sets.collect(), ..Placement::default() };
 
         let known = [
-            ReplyError::NotAsked,
-            ReplyError::NoReply,
+            NewerVersion,
+            NotAsked,
+            NoReply,
             ReplyError::Peer(PeerError::Unreachable),
             ReplyError::Peer(PeerError::Lost),
             ReplyError::Peer(PeerError::TimedOut),
@@ -364,8 +376,8 @@ mod tests {
     #[test]
     fn detail_counts_the_replicas_that_could_take_part() {
         use FailureKind::{TimedOut, Unavailable};
-        let skipped = ReplyError::NotAsked.to_string();
-        let silent = ReplyError::NoReply.to_string();
+        let skipped = NotAsked.to_string();
+        let silent = NoReply.to_string();
         let of_three =
             |kind, level, reasons: [&str; 3]| detail(kind, level, &[&[1, 2, 3]], &reasons);
 
@@ -398,6 +410,15 @@ mod tests {
     }
 
     #[test]
+    fn replica_with_a_newer_version_is_not_blamed_for_a_missing_quorum() {
+        let newer = NewerVersion.to_string();
+        let of = |kind, reason| detail(kind, Level::All, &[&[1, 2]], &[&newer, reason]);
+
+        assert!(of(FailureKind::TimedOut, "timed out").starts_with("1 of 2 replicas replied"));
+        assert!(of(FailureKind::Unavailable, "unreachable").starts_with("1 of 2 replicas can be"));
+    }
+
+    #[test]
     fn overtaken_write_blames_no_replica() {
         let of = |reasons| detail(FailureKind::TimedOut, Level::Linearizable, &[&[1, 2]], reasons);
         assert_eq!(of(&[]), CONCURRENT_WRITE_DETAIL);
@@ -413,7 +434,7 @@ mod tests {
         };
 
         assert!(advises(&["timed out"]));
-        assert!(advises(&["", &ReplyError::NoReply.to_string(), "unreachable"]));
+        assert!(advises(&["", &NoReply.to_string(), "unreachable"]));
         assert!(!advises(&["timed out", "unreachable", "unreachable"]));
         assert!(!advises(&[]), "another node overtook the write");
     }

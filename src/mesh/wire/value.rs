@@ -118,6 +118,7 @@ macro_rules! oneof {
 /// nested message with several fields.
 macro_rules! convert {
     ($direction:ident ($constant:literal)) => {};
+    ($direction:ident ($($message:ident)::+ { $field:ident: None })) => {};
     (into ($field:ident)) => { let $field = $field.into_wire(); };
     (from ($field:ident)) => { let $field = read(stringify!($field), $field)?; };
     ($direction:ident ($($message:ident)::+ { $($field:ident),* })) => {

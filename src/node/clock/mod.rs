@@ -271,6 +271,12 @@ impl NodeClock {
                 .is_some()
     }
 
+    /// Returns how many milliseconds a timestamp is ahead, if it is too far ahead to issue one
+    /// above it.
+    pub(crate) fn excessive_lead_ms(&self, timestamp: Hlc) -> Option<u64> {
+        excessive_skew_ms(timestamp, self.read().latest.ms(), self.skew_max_ms)
+    }
+
     /// Advances the hybrid clock to another node's timestamp, unless it is too far ahead.
     pub fn observe(&self, seen: Hlc) {
         let mut state = self.state.lock();

@@ -49,7 +49,7 @@ pub(crate) fn reply_received(
         (None, Ok(ReplicaReply::Stored { .. })) => {
             event!(%key, %version, "replicate confirmed by {from}");
         }
-        (Some(home), Ok(ReplicaReply::Hinted)) => {
+        (Some(home), Ok(reply)) if reply.has_stored_hint() => {
             event!(%key, %version, "hint for {home} confirmed by {from}");
         }
         (None, _) => event!(%key, %version, "replicate not stored by {from}: {reason}"),
@@ -100,7 +100,7 @@ impl Inbox for LoggedReply {
 
         let reason = RejectReason(&reply);
         match (&reply, self.hint_target) {
-            (Ok(ReplicaReply::Hinted), Some(home)) => {
+            (Ok(reply), Some(home)) if reply.has_stored_hint() => {
                 event!(%node, %key, %version, "hint for {home} stored, from {from}");
             }
             (Ok(ReplicaReply::Stored { .. }), None) => {

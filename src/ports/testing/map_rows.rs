@@ -3,6 +3,7 @@
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 
+use a3_protocol::fallback;
 use a3_protocol::listing::scan_rows;
 use a3_protocol::repair::purge::{self, RegisterRetention};
 use a3_protocol::replica::{self, HintDecision, WriteRule};
@@ -97,7 +98,16 @@ impl MapRows {
         }
     }
 
+    /// Stores a hint. The reply ignores delivered hints: see [`super::apply_handoff_floor`].
     fn hint(&mut self, hint: Hint) -> ReplicaReply {
+        let of_key = self.hints.values().filter(|other| other.key == hint.key);
+        let stored_hints: Vec<Version> = of_key.map(|other| other.record.version).collect();
+        let reply = if hint.counted {
+            fallback::reply_to_hint(hint.record.version, &stored_hints, Hlc::ZERO)
+        } else {
+            ReplicaReply::Hinted
+        };
+
         let hint_id = (hint.target, hint.slot, hint.key.clone());
         let kept = self.hints.get(&hint_id);
         let used = || self.hints.values().map(hint_bytes).sum::<u64>() - kept.map_or(0, hint_bytes);
@@ -122,7 +132,7 @@ impl MapRows {
             HintDecision::AlreadyStored => {}
             HintDecision::Full => return ReplicaReply::Refused(Refusal::HintsFull),
         }
-        ReplicaReply::Hinted
+        reply
     }
 }
 

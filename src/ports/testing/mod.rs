@@ -21,9 +21,10 @@ pub use store::ModelStore;
 
 pub use crate::StoreFuture;
 use a3_protocol::access::AccessList;
+use a3_protocol::fallback;
 use a3_types::{
     Floor, Hlc, Identity, Key, KeyChange, Record, Slot, StorageHealth, Token, TokenSeed, Topology,
-    Vote,
+    Version, Vote,
 };
 
 use crate::{ChangeLog, ReplicaReply, ReplicaRequest, SlotEntry, Submissions};
@@ -68,14 +69,31 @@ impl<R: Rows + ?Sized> DiskState<R> {
         let replies = self.rows.apply(wall_ms, batch);
         changes.add(batch.iter().zip(&replies).filter_map(|((_, request), reply)| {
             match (request, reply) {
-                (ReplicaRequest::Write { key, record }, ReplicaReply::Stored { .. })
-                | (ReplicaRequest::Hint { key, record, .. }, ReplicaReply::Hinted) => {
+                (ReplicaRequest::Write { key, record }, ReplicaReply::Stored { .. }) => {
+                    Some(KeyChange::from_record(key, record))
+                }
+                (ReplicaRequest::Hint { key, record, .. }, _) if reply.has_stored_hint() => {
                     Some(KeyChange::from_record(key, record))
                 }
                 _ => None,
             }
         }));
         replies
+    }
+}
+
+/// Adds a slot's handoff floor to a reply of [`MapRows`], which does not remember delivered hints.
+pub fn apply_handoff_floor(
+    request: &ReplicaRequest,
+    reply: ReplicaReply,
+    handoff_floor: Hlc,
+) -> ReplicaReply {
+    match request {
+        ReplicaRequest::Hint { record, counted: true, .. } if reply.has_stored_hint() => {
+            let floor_reply = fallback::reply_to_hint(record.version, &[], handoff_floor);
+            if floor_reply.newer_hint() > reply.newer_hint() { floor_reply } else { reply }
+        }
+        _ => reply,
     }
 }
 
@@ -118,6 +136,8 @@ pub trait DiskAccess: Send + Sync + 'static {
 
     /// Called when a record is stored by a slot transfer or an expiry, rather than by a request.
     fn on_stored(&self, _: &Key, _: &Record) {}
+
+    fn on_hint_delivered(&self, _: Slot, _: Version) {}
 
     fn on_purged(&self, _: &SlotEntry) {}
 

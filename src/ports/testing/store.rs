@@ -122,7 +122,14 @@ impl<A: DiskAccess> HintStore for ModelStore<A> {
         &self,
         delivered: Vec<(NodeNum, Slot, Key, Version)>,
     ) -> StoreFuture<()> {
-        self.change(|disk| disk.rows.forget_hints(delivered))
+        let access = self.0.clone();
+        self.change(move |disk| {
+            for (_, slot, _, version) in &delivered {
+                disk.clock_reservation = disk.clock_reservation.max(version.hlc);
+                access.on_hint_delivered(*slot, *version);
+            }
+            disk.rows.forget_hints(delivered);
+        })
     }
 
     fn drop_hints_before(&self, kept_before_ms: u64) -> StoreFuture<u64> {
@@ -315,7 +322,7 @@ impl<A: DiskAccess> NodeStateStore for ModelStore<A> {
     }
 
     fn reserve_clock(&self, until: Hlc) -> StoreFuture<()> {
-        self.change(move |disk| disk.clock_reservation = until)
+        self.change(move |disk| disk.clock_reservation = disk.clock_reservation.max(until))
     }
 
     fn shrink_clock_reservation(&self, last: Hlc) -> StoreFuture<()> {

@@ -3,7 +3,7 @@
 //! If n2 is down and n4 stores the record in its place, n2 is the *target* of the hint and n4 its
 //! *holder*. Should n2 acknowledge after all, the two count as a single copy.
 
-use a3_types::{NodeNum, ReplicaReply, ReplicaResult, ReplyError};
+use a3_types::{Hlc, NodeNum, ReplicaResult, ReplyError};
 use smallvec::SmallVec;
 
 /// A hint that was sent in place of a home replica's copy.
@@ -15,6 +15,18 @@ pub(super) struct WriteHint {
     pub(super) counts_toward_quorum: bool,
     /// Whether the holder has confirmed that the hint is on disk.
     pub(super) is_stored: bool,
+    /// The timestamp of a newer hint that the holder has reported.
+    pub(super) newer_hint: Option<Hlc>,
+}
+
+impl WriteHint {
+    pub(super) fn sent(target: NodeNum, holder: NodeNum, counts_toward_quorum: bool) -> Self {
+        Self { target, holder, counts_toward_quorum, is_stored: false, newer_hint: None }
+    }
+
+    fn was_sent_as(&self, target: NodeNum, holder: NodeNum, counted: bool) -> bool {
+        (self.target, self.holder, self.counts_toward_quorum) == (target, holder, counted)
+    }
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -37,18 +49,31 @@ impl WriteHints {
         counted: bool,
         reply: &ReplicaResult,
     ) {
-        let matches_request =
-            |h: &WriteHint| (h.target, h.holder, h.counts_toward_quorum) == (target, from, counted);
-        let mut hints = self.sent_hints.iter_mut().chain(&mut self.promoted_hints);
-        let Some(hint) = hints.find(|hint| matches_request(hint)) else { return };
+        let Some(reply) = reply.as_ref().ok().filter(|reply| reply.has_stored_hint()) else {
+            return self.on_failure(from, target, counted, ReplyError::from_result(reply));
+        };
 
-        if let Ok(ReplicaReply::Hinted) = reply {
+        let mut hints = self.sent_hints.iter_mut().chain(&mut self.promoted_hints);
+        if let Some(hint) = hints.find(|hint| hint.was_sent_as(target, from, counted)) {
             hint.is_stored = true;
-        } else if let Some(index) = self.promoted_hints.iter().position(matches_request) {
+            hint.newer_hint = reply.newer_hint();
+        }
+    }
+
+    /// Forgets a hint that cannot count, so that another fallback is asked.
+    pub(super) fn on_failure(
+        &mut self,
+        from: NodeNum,
+        target: NodeNum,
+        counted: bool,
+        reason: ReplyError,
+    ) {
+        let matches_request = |hint: &WriteHint| hint.was_sent_as(target, from, counted);
+        if let Some(index) = self.promoted_hints.iter().position(matches_request) {
             self.promoted_hints.remove(index);
-        } else {
+        } else if self.sent_hints.iter().any(matches_request) {
             self.sent_hints.retain(|hint| !matches_request(hint));
-            self.failed_fallbacks.push((from, ReplyError::from_result(reply)));
+            self.failed_fallbacks.push((from, reason));
         }
     }
 

@@ -4,8 +4,11 @@
 //! - Every change updates the totals. Before the commit, [`Batch::update_oldest_hints`] looks up
 //!   the oldest hint of each target that had one removed.
 //! - A damaged hint is treated as absent: a new hint replaces it, and deleting it always succeeds.
+//! - The clock reservation on disk is at least the timestamp of every hint that was delivered and
+//!   deleted, because it stands for the handoff floors after a restart.
 
 use a3_ports::{Refusal, ReplicaReply};
+use a3_protocol::fallback;
 use a3_protocol::replica::{self, HintDecision};
 use a3_types::{Key, KeyChange, NodeNum, Record, Slot, Version};
 use rusqlite::params;
@@ -14,6 +17,7 @@ use super::Batch;
 use crate::index::counters::HintCounters;
 use crate::tables::hint::{self, LoadedHint};
 use crate::tables::row::{self, RecordColumns};
+use crate::tables::singletons;
 
 impl Batch<'_> {
     /// Finds and verifies a hint, which reads all of its value.
@@ -52,19 +56,28 @@ impl Batch<'_> {
             .zip(stored)
             .map(|(hint, stored)| (stored.version, hint.counts_toward_quorum));
 
+        let reply = if counted {
+            let mut stored_hints = self.hints_for_other_targets(target, slot, key)?;
+            stored_hints.extend(stored.map(|stored| stored.version));
+            let handoff_floor = self.engine.handoff_floors.borrow().of(slot);
+            fallback::reply_to_hint(record.version, &stored_hints, handoff_floor)
+        } else {
+            ReplicaReply::Hinted
+        };
+
         match replica::decide_hint(existing, record.version, counted, bytes, headroom) {
             HintDecision::Full => {
                 let stored_bytes = self.hint_counters().bytes();
                 self.engine.counters.on_hint_rejected(stored_bytes);
                 return Ok(ReplicaReply::Refused(Refusal::HintsFull));
             }
-            HintDecision::AlreadyStored => return Ok(ReplicaReply::Hinted),
+            HintDecision::AlreadyStored => return Ok(reply),
             HintDecision::Promote => {
                 conn.prepare_cached(
                     "UPDATE hints SET counted = 1 WHERE target = ?1 AND slot = ?2 AND key = ?3",
                 )?
                 .execute(params![target.0, slot.0, key.as_bytes()])?;
-                return Ok(ReplicaReply::Hinted);
+                return Ok(reply);
             }
             HintDecision::Keep { counted } => {
                 let large = found.as_ref().and_then(|hint| hint.row.large_value_id());
@@ -85,7 +98,26 @@ impl Batch<'_> {
             self.subtract_from_totals(target, old);
         }
         self.add_to_totals(target, bytes);
-        Ok(ReplicaReply::Hinted)
+        Ok(reply)
+    }
+
+    /// Returns the versions of the key's hints for all targets but this one.
+    fn hints_for_other_targets(
+        &mut self,
+        target: NodeNum,
+        slot: Slot,
+        key: &Key,
+    ) -> rusqlite::Result<Vec<Version>> {
+        let totals = self.hint_counters().by_target.iter();
+        let others = totals.filter(|(other, totals)| **other != target && totals.count > 0);
+        let others: Vec<NodeNum> = others.map(|(other, _)| *other).collect();
+
+        let mut versions = Vec::new();
+        for other in others {
+            let hint = self.verify_hint(other, slot, key)?;
+            versions.extend(hint.and_then(|hint| Some(hint.row.record()?.version)));
+        }
+        Ok(versions)
     }
 
     pub(super) fn delete_delivered_hints(
@@ -96,8 +128,20 @@ impl Batch<'_> {
             self.remove_hint(*target, *slot, key, |hint| {
                 hint.row.record().is_none_or(|record| record.version == *version)
             })?;
+            self.engine.handoff_floors.borrow_mut().on_hint_delivered(*slot, *version);
         }
-        Ok(())
+        self.save_handoff_floors()
+    }
+
+    /// Raises the clock reservation to the handoff floors. They cannot have a row of their own,
+    /// because earlier releases take an unknown name in the `facts` table for damage.
+    fn save_handoff_floors(&self) -> rusqlite::Result<()> {
+        let conn = &self.engine.conn;
+        // A damaged reservation may have been higher. Only the clock knows what to replace it with.
+        if singletons::clock_reservation(conn).is_err() {
+            return Ok(());
+        }
+        singletons::reserve_clock(conn, self.engine.handoff_floors.borrow().highest())
     }
 
     pub(super) fn drop_hints(&mut self, kept_before_ms: u64, limit: u64) -> rusqlite::Result<u64> {

@@ -22,7 +22,7 @@ mod results;
 pub(crate) mod slot_transfer;
 mod tombstones;
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
@@ -31,6 +31,7 @@ use a3_ports::{
     ChangeLog, CommitObserver, DiskChange, DiskChangeReason, RecordSummary, Refusal, ReplicaReply,
     log,
 };
+use a3_protocol::fallback::HandoffFloors;
 use a3_protocol::replica::{self, WriteRule};
 use a3_types::{Floor, Key, KeyChange, NodeNum, Record, Slot, SlotFloor, Token};
 use rusqlite::{CachedStatement, Connection, params};
@@ -69,6 +70,7 @@ pub struct Engine {
     node: NodeNum,
     durability: SyncMode,
     hint_bytes_max: u64,
+    handoff_floors: RefCell<HandoffFloors>,
     /// The number of rows in the `results` table.
     pub(crate) result_row_count: Cell<u64>,
     pub(crate) result_log: Arc<ResultLog>,
@@ -98,6 +100,8 @@ impl Engine {
         let floors = FloorTable::load(&conn).map_err(|e| OpenError::damaged(path, &e))?;
         let counters = Arc::new(Counters::new(hints));
         saved_counters::restore(&conn, &counters, durability).map_err(sqlite_error)?;
+        // A node whose reservation is damaged does not start, so the default is never used.
+        let clock_reservation = singletons::clock_reservation(&conn).unwrap_or_default();
 
         Ok(Self {
             result_row_count: Cell::new(
@@ -115,6 +119,7 @@ impl Engine {
             node,
             durability,
             hint_bytes_max,
+            handoff_floors: RefCell::new(HandoffFloors::starting_at(clock_reservation)),
             metrics: Metrics::new(),
         })
     }
@@ -413,7 +418,8 @@ impl<'e> Batch<'e> {
             Mutation::Mark(mark) => singletons::save_disk_mark(conn, *mark).map(done),
             Mutation::ReserveClock(until) => singletons::reserve_clock(conn, *until).map(done),
             Mutation::ReleaseClock(last) => {
-                singletons::shrink_clock_reservation(conn, *last).map(done)
+                let handoff_floor = self.engine.handoff_floors.borrow().highest();
+                singletons::shrink_clock_reservation(conn, handoff_floor.max(*last)).map(done)
             }
             Mutation::MergeEntries(entries) => self.merge_entries(entries),
             Mutation::DropCovered { floor, keys } => {

@@ -4,7 +4,8 @@
 use std::collections::BTreeSet;
 
 use a3_ports::SlotEntry;
-use a3_ports::testing::MapRows;
+use a3_ports::testing::{MapRows, apply_handoff_floor};
+use a3_protocol::fallback::HandoffFloors;
 use a3_protocol::repair::purge::RegisterRetention;
 use a3_types::{
     Accepted, Ballot, DropRequest, Floor, Leaf, Register, ScanRequest, Slot, SlotFloor, Span, Token,
@@ -174,13 +175,22 @@ fn any_step() -> impl Strategy<Value = Step> {
 }
 
 /// Applies a change to the model, and returns the outcome that the engine must produce.
-fn expected(map: &mut MapRows, wall_ms: u64, change: &Change) -> MutationOutcome {
+fn expected(
+    map: &mut MapRows,
+    floors: &mut HandoffFloors,
+    wall_ms: u64,
+    change: &Change,
+) -> MutationOutcome {
     match change {
         Change::Request(token, request) => {
-            MutationOutcome::Reply(map.apply(wall_ms, &[(*token, request.clone())]).remove(0))
+            let reply = map.apply(wall_ms, &[(*token, request.clone())]).remove(0);
+            MutationOutcome::Reply(apply_handoff_floor(request, reply, floors.of(token.slot())))
         }
         Change::Maintenance(mutation) => match mutation.clone() {
             Mutation::ForgetHints(delivered) => {
+                for (_, slot, _, version) in &delivered {
+                    floors.on_hint_delivered(*slot, *version);
+                }
                 map.forget_hints(delivered);
                 MutationOutcome::Done
             }
@@ -305,13 +315,14 @@ proptest! {
         let hint_bytes_max = Some(HINT_BYTES_MAX);
         let mut map =
             MapRows { hint_bytes_max, copy_bytes_max: INLINE_BYTES_MAX, ..MapRows::default() };
+        let mut floors = HandoffFloors::starting_at(Hlc::ZERO);
         let mut sql = open();
 
         for (wall_ms, step) in (1..).zip(steps) {
             match step {
                 Step::Batch(changes) => {
-                    let expected: Vec<_> =
-                        changes.iter().map(|change| expected(&mut map, wall_ms, change)).collect();
+                    let apply = |change| expected(&mut map, &mut floors, wall_ms, change);
+                    let expected: Vec<_> = changes.iter().map(apply).collect();
                     let mutation = |change| match change {
                         Change::Request(token, request) => to_mutation(token, request).unwrap(),
                         Change::Maintenance(mutation) => mutation,
@@ -324,7 +335,10 @@ proptest! {
                         RegisterRetention { now: Hlc::from_ms(wall_ms), promised_up_to: Hlc(4) };
                     prop_assert_eq!(sql.purge(seed(), &drop, age), map.purge(seed(), &drop, age));
                 }
-                Step::Reopen => sql = open(),
+                Step::Reopen => {
+                    sql = open();
+                    floors = HandoffFloors::starting_at(floors.highest());
+                }
             }
 
             prop_assert_eq!(observable_state(&sql), observable_state(&map));

@@ -1,6 +1,6 @@
 //! Hints, singleton values, totals and the write-ahead log.
 
-use a3_ports::{HintStore, HintTotals, NodeStateStore, RecordStore, Refusal, StoreError};
+use a3_ports::{Hint, HintStore, HintTotals, NodeStateStore, RecordStore, Refusal, StoreError};
 use a3_types::{Epoch, FeatureLevel, InstanceId, Member, Slot, Token, Topology};
 use futures_util::future::BoxFuture;
 
@@ -26,6 +26,53 @@ fn totals(store: &SqliteStore, target: u16) -> HintTotals {
         .find(|(node, _)| *node == NodeNum(target))
         .map(|(_, totals)| totals)
         .unwrap_or_default()
+}
+
+/// Delivers the first hint for n2, as hinted handoff does.
+fn deliver_hint(store: &SqliteStore) {
+    let Hint { target, slot, key, record, .. } = wait(store.hints(NodeNum(2), None, 1)).remove(0);
+    wait(store.delete_delivered_hints(vec![(target, slot, key, record.version)]));
+}
+
+#[test]
+fn fallback_reports_a_newer_hint_for_any_target_even_after_its_delivery() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open(dir.path());
+    let newer_hint = |key, hlc| call(&*store, hint(3, key, hlc, "later", true)).newer_hint();
+    call(&*store, hint(2, "a", 9, "earlier", true));
+
+    assert_eq!(newer_hint("a", 5), Some(Hlc(9)));
+    assert_eq!(newer_hint("b", 5), None);
+
+    deliver_hint(&store);
+
+    assert_eq!(newer_hint("a", 6), Some(Hlc(9)));
+    assert_eq!(newer_hint("a", 10), None);
+    assert_eq!(newer_hint("b", 6), None, "the key is in another slot");
+}
+
+#[test]
+fn handoff_floor_survives_a_crash_and_a_clean_shutdown() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open(dir.path());
+    call(&*store, hint(2, "a", 9, "earlier", true));
+    deliver_hint(&store);
+
+    // The files of a running store are what a crash would leave.
+    let crashed = tempfile::tempdir().unwrap();
+    for file in std::fs::read_dir(dir.path()).unwrap().map(Result::unwrap) {
+        if file.file_type().unwrap().is_file() {
+            std::fs::copy(file.path(), crashed.path().join(file.file_name())).unwrap();
+        }
+    }
+    wait(store.shrink_clock_reservation(Hlc(1)));
+    drop(store);
+
+    for dir in [crashed, dir] {
+        let reply = call(&*open(dir.path()), hint(3, "a", 5, "later", true));
+
+        assert_eq!(reply.newer_hint(), Some(Hlc(9)));
+    }
 }
 
 #[test]
@@ -55,7 +102,7 @@ fn hints_are_listed_merged_into_reads_and_deleted() {
     let page = wait(store.hints(NodeNum(2), Some((all[0].slot, all[0].key.clone())), 10));
     assert_eq!(page, all[1..]);
 
-    let hint_id = |h: &a3_ports::Hint, v| (h.target, h.slot, h.key.clone(), v);
+    let hint_id = |h: &Hint, v| (h.target, h.slot, h.key.clone(), v);
     wait(store.delete_delivered_hints(vec![
         hint_id(&all[0], version(1)),
         hint_id(&all[1], all[1].record.version),

@@ -219,6 +219,7 @@ impl<F: FnOnce(Result<Reaction<'_>, MessageLoss>) + Send> Inbox for ReplyTap<F> 
             Ok(Reply::Stored { .. } | Reply::Hinted | Reply::Promised(_) | Reply::Accepted) => {
                 Ok(Reaction::Done)
             }
+            Ok(reply @ Reply::BelowFloor { .. }) if reply.has_stored_hint() => Ok(Reaction::Done),
             Ok(Reply::Superseded { by }) => Ok(Reaction::Kept(by.version)),
             Ok(Reply::Preempted { promised }) => Ok(Reaction::Preempted(*promised)),
             Ok(Reply::BelowFloor { .. } | Reply::WrongEpoch { .. } | Reply::Refused(_)) => {

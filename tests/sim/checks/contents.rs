@@ -15,7 +15,7 @@ use crate::world::World;
 pub(super) fn all(world: &World, history: &[Operation]) -> Verdict {
     let contents = world.record_log.contents();
     responses_match_disks(world, history, &contents)?;
-    restamps_are_justified(history, &contents)?;
+    restamps_are_justified(world, history, &contents)?;
     rejected_writes_are_not_stored(world, history, &contents)?;
     rejected_touches_are_not_stored(history, &contents)?;
     reads_follow_writes(history)
@@ -78,7 +78,7 @@ fn responses_match_disks(world: &World, history: &[Operation], contents: &Conten
 /// which may be restamped once if some disk held a newer version from another write. Its own copy,
 /// or a conditional write based on it, does not justify a restamp, because the restamp would
 /// overwrite writes that saw the first version.
-fn restamps_are_justified(history: &[Operation], contents: &Contents) -> Verdict {
+fn restamps_are_justified(world: &World, history: &[Operation], contents: &Contents) -> Verdict {
     let mut versions_by_value: BTreeMap<&str, BTreeSet<Version>> = BTreeMap::new();
     for ((_, version), record) in contents.iter().filter(|(_, record)| !record.is_touched()) {
         if let Some(text) = &record.text {
@@ -104,9 +104,11 @@ fn restamps_are_justified(history: &[Operation], contents: &Contents) -> Verdict
             continue;
         };
         let between = contents.range((op.key().clone(), *first)..(op.key().clone(), *second));
-        // A replica with a purge floor rejects older writes, as if it had a newer record.
+        // A replica with a purge floor rejects older writes, as if it had a newer record. A
+        // handoff floor does the same, although it may come from another key of the slot.
         let purged = op.floor >= *first;
         if !purged
+            && !world.record_log.was_hinted_below_newer(*first)
             && !between.into_iter().any(|((_, version), _)| !version.has_same_base_write(first))
         {
             return Err(Violation::new(

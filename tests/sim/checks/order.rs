@@ -4,7 +4,7 @@
 //! A strict request must see or supersede every version that was observed before it began. The
 //! strict requests are linearizable and conditional ones, reads that relied only on home replicas,
 //! and writes that a majority of the home replicas acknowledged. On three nodes, even a sloppy read
-//! must see every acknowledged write.
+//! or write must see or supersede every acknowledged write.
 
 use std::collections::BTreeMap;
 
@@ -97,7 +97,7 @@ fn versions_follow_real_time(events: &[Event<'_>]) -> Verdict {
     }
 }
 
-/// Checks that three nodes never read below an acknowledged version, unless the read or the write
+/// Checks that three nodes never read or write below an acknowledged version, unless either request
 /// used `one`. This assumes that no disk loses data and that the topology does not change.
 pub(super) fn sloppy_quorums_overlap(world: &World, events: &[Event<'_>]) -> Verdict {
     let has_three_fixed_members = world.machines.len() == 3 && !world.changes_topology();
@@ -105,7 +105,7 @@ pub(super) fn sloppy_quorums_overlap(world: &World, events: &[Event<'_>]) -> Ver
     if !has_three_fixed_members || world.rf < 2 || has_lost_data {
         return Ok(());
     }
-    world.history.count("three nodes: sloppy reads were checked");
+    world.history.count("three nodes: sloppy requests were checked");
 
     let acknowledged = |op: &Operation| {
         op.receipt().filter(|_| op.request.level != Level::One).map(|receipt| receipt.version)
@@ -114,9 +114,12 @@ pub(super) fn sloppy_quorums_overlap(world: &World, events: &[Event<'_>]) -> Ver
         Response::Found { version: found, .. } if op.request.level != Level::One => {
             found.or(op.purged_tombstone) >= Some(version)
         }
-        _ => true,
+        _ => acknowledged(op).is_none_or(|written| written > version),
     };
     match find_missed_version(events, acknowledged, reflects) {
+        Some((_, earlier, later)) if later.receipt().is_some() => {
+            Err(missed_version(earlier, later))
+        }
         Some((_, write, read)) => {
             let explanation =
                 "a read missed an acknowledged write, although there are only three nodes";

@@ -21,7 +21,12 @@ impl Disk {
                     text_of(record)
                 ));
             }
-            (ReplicaRequest::Hint { target, key, record, counted }, ReplicaReply::Hinted) => {
+            (ReplicaRequest::Hint { target, key, record, counted }, _)
+                if reply.has_stored_hint() =>
+            {
+                if reply.newer_hint().is_some() {
+                    self.record_log.hinted_below_newer(record.version);
+                }
                 self.record_hints();
                 self.record_log.stored(key, record);
                 trace.log(format_args!(

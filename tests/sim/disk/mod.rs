@@ -23,10 +23,12 @@ use a3_ports::{
     ChangeLog, Clock, DiskChangeReason, Entropy, Refusal, ReplicaReply, ReplicaRequest, SlotEntry,
     Spawn, StoreError, Submission, Submissions,
 };
+use a3_protocol::fallback::HandoffFloors;
 use a3_storage::{Engine, SyncMode};
 use a3_timeline::recording::Recorder;
 use a3_types::{
-    Floor, Identity, InstanceId, Key, NodeNum, Record, Slot, StorageHealth, Token, Topology,
+    Floor, Hlc, Identity, InstanceId, Key, NodeNum, Record, Slot, StorageHealth, Token, Topology,
+    Version,
 };
 use futures_util::FutureExt;
 use parking_lot::Mutex;
@@ -39,7 +41,9 @@ use crate::runtime::{Process, SimClock, SimRng};
 use crate::trace::Trace;
 use crate::violation::Violation;
 
-use a3_ports::testing::{DiskAccess, DiskState, MapRows, ModelStore, Rows, StoreFuture};
+use a3_ports::testing::{
+    DiskAccess, DiskState, MapRows, ModelStore, Rows, StoreFuture, apply_handoff_floor,
+};
 use a3_storage::testing::SqlRows;
 pub(crate) use rollback::DiskSnapshot;
 
@@ -71,6 +75,8 @@ pub(crate) struct Disk {
     socket: Socket,
     sql: bool,
     content: Mutex<Content>,
+    /// The running process's floors, which a crash resets.
+    handoff_floors: Mutex<HandoffFloors>,
     full: AtomicBool,
     /// Whether only the reserved space is left, which is kept for promises and tombstones.
     rejects_values: AtomicBool,
@@ -111,6 +117,7 @@ impl Disk {
             socket,
             sql,
             content,
+            handoff_floors: Mutex::new(HandoffFloors::starting_at(Hlc::ZERO)),
             full: AtomicBool::default(),
             rejects_values: AtomicBool::default(),
             frozen: Mutex::default(),
@@ -200,13 +207,15 @@ impl Disk {
         }
 
         self.back_up();
-        let replies = {
+        let mut replies = {
             let mut content = self.content.lock();
             self.advance_mark(&mut content);
             content.apply(wall_ms, batch, changes)
         };
 
-        for ((_, request), reply) in batch.iter().zip(&replies) {
+        for ((token, request), reply) in batch.iter().zip(&mut replies) {
+            let handoff_floor = self.handoff_floors.lock().of(token.slot());
+            *reply = apply_handoff_floor(request, reply.clone(), handoff_floor);
             self.log(request, reply);
         }
         replies
@@ -347,6 +356,10 @@ impl DiskAccess for SimStore {
         let is_expiry = record.version.is_expiry();
         let reason = if is_expiry { DiskChangeReason::Expiry } else { DiskChangeReason::Transfer };
         self.disk.record_row(key, record, reason);
+    }
+
+    fn on_hint_delivered(&self, slot: Slot, version: Version) {
+        self.disk.handoff_floors.lock().on_hint_delivered(slot, version);
     }
 
     fn on_purged(&self, (key, record, register): &SlotEntry) {

@@ -1,6 +1,7 @@
 //! Rolls a disk back to an earlier state, including its votes and promises.
 
 use a3_ports::Entropy as _;
+use a3_protocol::fallback::HandoffFloors;
 use a3_types::{Identity, InstanceId, Renewal, Slot};
 use tokio::time::{Duration, Instant};
 
@@ -123,6 +124,8 @@ impl Disk {
             self.trace.log(format_args!("{} restarts after a rollback: {renewal:?}", self.socket));
             renew(&mut content, renewal, InstanceId(self.random.uuid()));
         }
+
+        *self.handoff_floors.lock() = HandoffFloors::starting_at(content.clock_reservation);
 
         let mark = content.mark;
         content.identity.unconfirmed_mark.get_or_insert(mark);

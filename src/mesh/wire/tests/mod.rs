@@ -262,6 +262,17 @@ proptest! {
     }
 
     #[test]
+    fn newer_hint_travels_in_the_reply_that_older_nodes_expect(timestamp: u64) {
+        let result = Ok(ReplicaReply::hinted_below(Hlc(timestamp)));
+        let mut cache = TopologyCache::default();
+
+        let wire = round_trip(&replica::write_reply(1, result.clone(), &mut cache));
+
+        prop_assert!(matches!(wire.reply, Some(proto::reply::Reply::Hinted(_))), "{wire:?}");
+        prop_assert_eq!(replica::read_reply(wire.reply, &mut cache), result);
+    }
+
+    #[test]
     fn header_round_trips(original in header(), to in prop::option::of(instance())) {
         prop_assert_eq!(read_header(Some(round_trip(&write_header(&original, to)))), Ok((original, to)));
     }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use a3_ports::{CallKind, Peers, ReplicaCall, ReplicaRequest, ReplicaResult};
+use a3_ports::{CallKind, Peers, ReplicaCall, ReplicaReply, ReplicaRequest, ReplicaResult};
 use a3_protocol::quorum::{ReachabilityFn, WriteMachine, WriteToSend};
 use a3_types::{Epoch, Key, NodeNum, Record, Trace};
 use smallvec::SmallVec;
@@ -10,6 +10,7 @@ use tokio::time::Instant;
 
 use super::in_flight::RequestTag;
 use super::steps;
+use crate::clock::NodeClock;
 use crate::shared::deadline::Deadline;
 use crate::shared::reply_inbox::ReplyInbox;
 use crate::trace::debug_log;
@@ -45,6 +46,7 @@ impl ActiveWrite {
         &mut self,
         tag: RequestTag,
         reply: &ReplicaResult,
+        clock: &NodeClock,
         reachability: ReachabilityFn<'_>,
     ) -> SmallVec<[WriteToSend; 4]> {
         debug_log::reply_received(
@@ -62,7 +64,20 @@ impl ActiveWrite {
             RequestTag::Hint { from, target, counts_toward_quorum, round }
                 if round == self.round =>
             {
-                self.machine.on_hint_reply(from, target, counts_toward_quorum, reply, reachability)
+                let newer_hint = reply.as_ref().ok().and_then(ReplicaReply::newer_hint);
+                let machine = &mut self.machine;
+                match newer_hint.and_then(|timestamp| clock.excessive_lead_ms(timestamp)) {
+                    Some(ahead_ms) if machine.may_restamp() => {
+                        machine.on_fallback_too_far_ahead(from, target, ahead_ms, reachability)
+                    }
+                    _ => machine.on_hint_reply(
+                        from,
+                        target,
+                        counts_toward_quorum,
+                        reply,
+                        reachability,
+                    ),
+                }
             }
             _ => return SmallVec::new(),
         };

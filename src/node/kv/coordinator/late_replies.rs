@@ -169,7 +169,7 @@ impl LateReplyTracker {
             if reply.is_ok() {
                 self.parts.health.on_untimed_reply(tag.replying_node());
             }
-            write.on_reply(tag, &reply, &|_| Reachability::Disconnected);
+            write.on_reply(tag, &reply, &self.parts.clock, &|_| Reachability::Disconnected);
         }
     }
 

@@ -22,7 +22,7 @@ metrics::table! {
         "Writes that returned an error, by whether they took effect anyway.",
         outcome: &["applied", "not_applied", "unknown"];
     RESTAMPS: Counter = "a3_write_restamps_total",
-        "Writes that were given a new timestamp because this node's clock was behind.";
+        "Writes that were given a new timestamp because another node reported a newer one.";
     NON_STRICT_WRITES: Counter = "a3_write_not_strict_total",
         "Writes acknowledged to the client without having been stored by a majority of the home \
          replicas.";

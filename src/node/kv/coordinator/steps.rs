@@ -111,7 +111,11 @@ pub(super) fn record_write_quorum(
     let Some(round) = inbox.round_recorder() else { return };
     let counts = match tag {
         RequestTag::Hint { counts_toward_quorum, .. } => {
-            counts_toward_quorum && matches!(reply, Ok(ReplicaReply::Hinted))
+            let acknowledges = |reply: &ReplicaReply| match reply.newer_hint() {
+                Some(_) => !machine.may_restamp(),
+                None => reply.has_stored_hint(),
+            };
+            counts_toward_quorum && reply.as_ref().is_ok_and(acknowledges)
         }
         _ => machine.acked().any(|node| node == tag.replying_node()),
     };

@@ -143,7 +143,7 @@ impl Coordinator {
                         .map_err(|failure| self.write_failure(write, failure.kind))?;
                     end = self.resend_to_new_replicas(write, &old_ring, &ring).await;
                 }
-                // A replica has a newer version. Retry once, with a timestamp above it.
+                // A node has a newer version. Retry once, with a timestamp above it.
                 WriteOutcome::Finished(WriteState::Restamp { above }) => {
                     self.metrics.restamps.increment(1);
                     steps::record_restamp(&write.inbox);
@@ -241,6 +241,7 @@ impl Coordinator {
         self.send_write(write, &mut in_flight, requests);
 
         let health = &self.parts.health;
+        let clock = &self.parts.clock;
         let reachability = self.reachability();
         loop {
             match write.machine.state() {
@@ -252,7 +253,9 @@ impl Coordinator {
                 RequestEvent::Reply(_, Ok(ReplicaReply::WrongEpoch { topology })) => {
                     return WriteOutcome::NewerTopology(topology);
                 }
-                RequestEvent::Reply(tag, reply) => write.on_reply(tag, &reply, &reachability),
+                RequestEvent::Reply(tag, reply) => {
+                    write.on_reply(tag, &reply, clock, &reachability)
+                }
                 RequestEvent::NodesTimedOut(timed_out) => {
                     write.machine.on_replica_timeout(&timed_out, &reachability)
                 }

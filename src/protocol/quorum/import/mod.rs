@@ -374,12 +374,7 @@ impl ImportMachine {
             .map(|(n, _)| n);
         for target in targets.collect::<SmallVec<[NodeNum; 4]>>() {
             let Some(to) = self.choose_fallback(reachability) else { break };
-            self.hints.sent_hints.push(WriteHint {
-                target,
-                holder: to,
-                counts_toward_quorum: true,
-                is_stored: false,
-            });
+            self.hints.sent_hints.push(WriteHint::sent(target, to, true));
             requests.push(WriteToSend::Hint { to, target, counted: true });
         }
         requests

@@ -4,7 +4,7 @@
 //! fallback n3 gets a *counted* hint for n2. With three home replicas, the other two would be
 //! enough, and the hint would only speed up the repair of n2.
 
-use a3_types::{NodeNum, PeerError, ReplicaResult};
+use a3_types::{NodeNum, PeerError, ReplicaResult, ReplyError};
 use smallvec::SmallVec;
 
 use super::{ACKED, WriteMachine, WriteToSend};
@@ -51,12 +51,7 @@ impl WriteMachine {
                     None => continue,
                 },
             };
-            self.hints.sent_hints.push(WriteHint {
-                target,
-                holder: to,
-                counts_toward_quorum: counted,
-                is_stored: false,
-            });
+            self.hints.sent_hints.push(WriteHint::sent(target, to, counted));
             requests.push(WriteToSend::Hint { to, target, counted });
         }
         requests
@@ -108,6 +103,21 @@ impl WriteMachine {
     ) -> SmallVec<[WriteToSend; 4]> {
         self.maybe_stored |= reply.as_ref().err().is_some_and(PeerError::may_have_executed);
         self.hints.on_reply(from, target, counted, reply);
+        self.send_to_fallbacks(reachability)
+    }
+
+    /// Handles a fallback that reports a newer hint too far in the future to restamp above it. It
+    /// counts as failed, so that another fallback or a slow home replica can complete the quorum.
+    pub fn on_fallback_too_far_ahead(
+        &mut self,
+        from: NodeNum,
+        target: NodeNum,
+        ahead_ms: u64,
+        reachability: ReachabilityFn<'_>,
+    ) -> SmallVec<[WriteToSend; 4]> {
+        let reason = format!("its clock has been {ahead_ms} ms ahead, more than CLOCK_SKEW_MAX");
+        self.maybe_stored = true;
+        self.hints.on_failure(from, target, true, ReplyError::Other(reason));
         self.send_to_fallbacks(reachability)
     }
 

@@ -31,18 +31,25 @@
 //! that a majority of home replicas acknowledges is called *strict*.
 //!
 //! The newest timestamp wins, so a coordinator whose clock lags could lose against an earlier
-//! write. If a replica replies that it has a newer version (`Superseded`), the coordinator
-//! therefore *restamps* the write: it sends it once more, with a timestamp above that version.
+//! write. A home replica therefore reports a newer version (`Superseded`), and so does a fallback
+//! ([`crate::fallback`]). Once a quorum has replied, the coordinator *restamps* the write: it sends
+//! it once more, with a timestamp above all that they reported. On three nodes, any two quorums
+//! share a node, so even a sloppy write gets a higher version than every acknowledged one.
 //!
 //! Invariants:
 //! - Every copy that counts is on a disk, either at a home replica or as a counted hint for a home
 //!   replica that has not acknowledged. No disk counts twice.
-//! - In the first round of a plain write, being superseded by another write does not count as an
-//!   acknowledgement. It does count in the second round, a linearizable write and a write-back.
-//! - `BelowFloor` counts as an acknowledgement only for a tombstone that is written back.
+//! - In the first round of a plain write, a reply that reports a newer write does not count as an
+//!   acknowledgement. It does count in the second round, a linearizable write and a write-back,
+//!   where the newer write can only be a concurrent one.
+//! - A home replica's `BelowFloor` counts as an acknowledgement only for a tombstone that is
+//!   written back.
 //! - Receipts and results are computed from replies alone.
 //!
 //! Caveat: readers may have seen a restamped write under its first timestamp.
+//!
+//! This file has the normal path. `fallbacks` chooses who gets a hint, `receipt` reports the result,
+//! and `skipped`, `overload` and `other_rounds` cover the rare cases.
 
 mod fallbacks;
 mod other_rounds;
@@ -217,17 +224,16 @@ impl WriteMachine {
 
     /// Returns the outcome so far. The driver calls this after every event.
     pub fn state(&self) -> WriteState {
-        // Succeed as soon as W disks have the record.
-        if self.has_enough_copies(|reply| *reply == ACKED, |hint| hint.is_stored) {
+        // Succeed as soon as W disks have the record, and none of them knows a newer one.
+        if self.has_enough_copies(|reply| *reply == ACKED, |hint| self.acknowledges(hint)) {
             return WriteState::Met;
         }
 
-        // A replica has a newer version. Wait for a majority before restamping, so that the new
-        // timestamp is above every strict write that has completed.
-        if self.round == WriteRound::First
+        // A node has a newer version. Wait for a quorum before restamping, so that the new
+        // timestamp is above every write whose quorum overlaps this one.
+        if self.may_restamp()
             && let Some(above) = self.superseding_timestamp()
-            && (self.majority_replied_this_round()
-                || !self.home_replies.any(|reply| *reply == Reply::Pending))
+            && (self.majority_replied_this_round() || self.sloppy_quorum_replied())
         {
             return WriteState::Restamp { above };
         }
@@ -236,7 +242,7 @@ impl WriteMachine {
         // round, that includes replicas with a newer version, because they may acknowledge the
         // retry. A hint is not counted if its target replica is already counted.
         let may_have_copy = |reply: &Reply<WriteReply>| match reply {
-            Reply::Given(WriteReply::NeedsTimestampAbove(_)) => self.round == WriteRound::First,
+            Reply::Given(WriteReply::NeedsTimestampAbove(_)) => self.may_restamp(),
             reply => !matches!(reply, Reply::Failed(_)),
         };
         let is_other_copy =
@@ -272,6 +278,11 @@ impl WriteMachine {
         self.skipped = SkippedReplicas::default();
         self.hints = WriteHints::default();
         self.start(reachability)
+    }
+
+    /// Whether a newer version would still lead to a second round.
+    pub fn may_restamp(&self) -> bool {
+        self.round == WriteRound::First
     }
 
     /// Returns the version of the current round.
@@ -320,15 +331,30 @@ impl WriteMachine {
         self.home_replies.get(node) == Some(&ACKED)
     }
 
+    /// Whether a fallback's reply to this hint is an acknowledgement.
+    fn acknowledges(&self, hint: &WriteHint) -> bool {
+        hint.is_stored && (hint.newer_hint.is_none() || !self.may_restamp())
+    }
+
     fn majority_replied_this_round(&self) -> bool {
         self.home_replies.state() == QuorumState::Met
     }
 
-    /// Returns the timestamp that a retry must exceed, if any replica has reported one.
+    /// Whether the level is met by replies of any kind, including those of fallbacks. A home replica
+    /// that has not timed out is still awaited, because it can make the write strict.
+    fn sloppy_quorum_replied(&self) -> bool {
+        let has_replied = |reply: &Reply<WriteReply>| matches!(reply, Reply::Given(_));
+        !self.home_replies.any(|reply| *reply == Reply::Pending)
+            && self.has_enough_copies(has_replied, |hint| hint.is_stored)
+    }
+
+    /// Returns the timestamp that a retry must exceed, if any node has reported one.
     fn superseding_timestamp(&self) -> Option<Hlc> {
-        let above = |(_, reply): (_, &WriteReply)| {
-            if let WriteReply::NeedsTimestampAbove(hlc) = reply { Some(*hlc) } else { None }
-        };
-        self.home_replies.received().filter_map(above).max()
+        let of_replicas = self.home_replies.received().filter_map(|(_, reply)| match reply {
+            WriteReply::NeedsTimestampAbove(timestamp) => Some(*timestamp),
+            WriteReply::Acked => None,
+        });
+        let of_fallbacks = self.hints.sent_hints.iter().filter_map(|hint| hint.newer_hint);
+        of_replicas.chain(of_fallbacks).max()
     }
 }

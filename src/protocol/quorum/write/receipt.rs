@@ -20,7 +20,7 @@ impl WriteMachine {
         let copies_in = |set: &WriteSet| {
             let hints = self.hints.count_holders(
                 set,
-                |h| h.counts_toward_quorum && h.is_stored,
+                |hint| hint.counts_toward_quorum && self.acknowledges(hint),
                 |n| self.has_acked(n),
             );
             hints + self.acked().filter(|node| set.contains(node)).count()
@@ -73,9 +73,10 @@ impl WriteMachine {
         [self.home_replies.failures(is_newer), self.hints.failed_fallbacks.clone()].concat()
     }
 
-    /// Whether every home replica without a copy reported a full disk.
+    /// Whether every home replica without a copy reported a full disk. One with a newer version
+    /// would have stored the restamped write, so it is not to blame.
     pub fn failed_only_from_full_disks(&self) -> bool {
-        self.home_replies.failed_only_from_full_disks(|reply| *reply == ACKED)
+        self.home_replies.failed_only_from_full_disks(|reply| matches!(reply, Reply::Given(_)))
     }
 
     /// Whether some reply is still missing.

@@ -156,6 +156,7 @@ fn write_restamped_without_a_majority_is_not_strict() {
     machine.start(&down(&[2]));
 
     machine.on_write_reply(n(1), &superseded(version(20, 2)), &all_up);
+    machine.on_hint_reply(n(3), n(2), true, &HINTED, &all_up);
     assert_eq!(machine.state(), WriteState::Restamp { above: Hlc(20) });
 
     machine.restart(version(21, 1), &all_up);
@@ -163,6 +164,83 @@ fn write_restamped_without_a_majority_is_not_strict() {
     machine.on_write_reply(n(2), &stored(None), &all_up);
     assert_eq!(machine.state(), WriteState::Met);
     assert!(!machine.is_strict());
+}
+
+fn hinted_below(timestamp: u64) -> ReplicaResult {
+    Ok(ReplicaReply::hinted_below(Hlc(timestamp)))
+}
+
+#[test]
+fn sloppy_write_is_restamped_above_both_the_replica_and_the_fallback() {
+    for (home_reply, above) in
+        [(stored(None), 30), (superseded(version(20, 2)), 30), (superseded(version(35, 2)), 35)]
+    {
+        let mut machine = machine(&[1, 2], &[3], Level::Quorum);
+        machine.start(&down(&[2]));
+
+        machine.on_write_reply(n(1), &home_reply, &all_up);
+        assert_eq!(machine.state(), WriteState::Waiting);
+        machine.on_hint_reply(n(3), n(2), true, &hinted_below(30), &all_up);
+        assert_eq!(machine.state(), WriteState::Restamp { above: Hlc(above) });
+
+        // In the second round, a newer hint is concurrent.
+        machine.restart(version(above + 1, 1), &down(&[2]));
+        machine.on_write_reply(n(1), &stored(None), &all_up);
+        machine.on_hint_reply(n(3), n(2), true, &hinted_below(40), &all_up);
+        assert_eq!(machine.state(), WriteState::Met);
+    }
+}
+
+#[test]
+fn write_is_not_restamped_while_the_rest_of_its_quorum_is_late() {
+    let mut machine = machine(&[1, 2, 3], &[], Level::Quorum);
+    machine.start(&all_up);
+
+    machine.on_write_reply(n(1), &superseded(version(20, 2)), &all_up);
+    machine.on_replica_timeout(&nodes(&[2, 3]), &all_up);
+    assert_eq!(machine.state(), WriteState::Waiting);
+
+    machine.on_write_reply(n(2), &superseded(version(30, 2)), &all_up);
+    assert_eq!(machine.state(), WriteState::Restamp { above: Hlc(30) });
+}
+
+#[test]
+fn promoted_hint_counts_only_by_its_second_reply() {
+    let mut machine = machine(&[1, 2, 3], &[4], Level::Quorum);
+    machine.start(&down(&[1]));
+    machine.on_write_reply(n(2), &stored(None), &down(&[1]));
+    assert!(machine.on_replica_timeout(&[n(3)], &down(&[1])).contains(&hint(4, 1, true)));
+
+    machine.on_hint_reply(n(4), n(1), false, &HINTED, &down(&[1]));
+    assert_eq!(machine.state(), WriteState::Waiting);
+
+    machine.on_hint_reply(n(4), n(1), true, &hinted_below(30), &down(&[1]));
+    assert_eq!(machine.state(), WriteState::Restamp { above: Hlc(30) });
+}
+
+#[test]
+fn fallback_that_is_too_far_ahead_is_replaced() {
+    let mut machine = machine(&[1, 2], &[3, 4], Level::Quorum);
+    machine.start(&down(&[2]));
+    machine.on_write_reply(n(1), &stored(None), &down(&[2]));
+
+    let requests = machine.on_fallback_too_far_ahead(n(3), n(2), 3_600_000, &down(&[2]));
+    assert_eq!(requests.as_slice(), [hint(4, 2, true)]);
+
+    machine.on_hint_reply(n(4), n(2), true, &HINTED, &down(&[2]));
+    assert_eq!(machine.state(), WriteState::Met);
+}
+
+#[test]
+fn newer_version_does_not_hide_a_full_disk() {
+    let mut machine = machine(&[1, 2], &[], Level::All);
+    machine.start(&all_up);
+
+    machine.on_write_reply(n(1), &superseded(version(20, 2)), &all_up);
+    machine.on_write_reply(n(2), &Ok(ReplicaReply::Refused(Refusal::DiskFull)), &all_up);
+
+    assert_eq!(machine.state(), WriteState::Failed);
+    assert!(machine.failed_only_from_full_disks());
 }
 
 #[test]
