@@ -12,7 +12,7 @@ use tower::ServiceExt;
 
 use crate::http::server::guard::LINGER_TIMEOUT;
 use crate::security::ClusterCa;
-use crate::system::SystemClock;
+use crate::system::{SystemClock, raise_open_file_limit};
 
 impl Handler for Router {
     async fn handle(&self, request: Request<Body>) -> Response<Body> {
@@ -84,6 +84,9 @@ fn test_router(started: &Arc<Notify>) -> Router {
 }
 
 async fn start_server(options: Options) -> TestServer {
+    // Some tests open hundreds of sockets, and a Mac's shell allows only 256.
+    raise_open_file_limit();
+
     let started = Arc::new(Notify::new());
     let router = test_router(&started);
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
