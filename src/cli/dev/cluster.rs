@@ -18,9 +18,7 @@ use futures_util::future::join_all;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::super::{CliError, output};
-use super::plan::{
-    DevClusterPlan, DevNodePlan, SavedDevNode, local_host, quoted_path, saved_nodes,
-};
+use super::plan::{DevClusterPlan, DevNodePlan, SavedDevNode, local_host, saved_nodes};
 use super::process::{
     DevProcess, describe_exit, error_with_log, is_on_path, with_thread_limit_advice,
 };
@@ -29,6 +27,7 @@ use crate::cli::dev_control::socket::is_discoverable;
 use crate::cli::dev_control::state::{
     DevNodeRow, LEFT, PAUSED, RUNNING, STOPPED, STOPPING, no_such_node,
 };
+use crate::cli::output::shell::quoted_path;
 use crate::rest::cluster::ClusterBody;
 use crate::system::StopSignals;
 

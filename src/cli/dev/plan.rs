@@ -334,23 +334,10 @@ impl DevClusterPlan {
     }
 }
 
-pub(super) fn quoted_path(path: &Path) -> String {
-    shell_quote(&path.to_string_lossy())
-}
-
-/// Quotes a word for a shell.
-pub(super) fn shell_quote(word: &str) -> String {
-    let plain = |c: char| c.is_ascii_alphanumeric() || "-_./:,=@%+".contains(c);
-    if !word.is_empty() && word.chars().all(plain) {
-        word.to_owned()
-    } else {
-        format!("'{}'", word.replace('\'', r"'\''"))
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cli::output::shell::shell_quote;
 
     /// Returns the command line of a node in a cluster of `count` nodes.
     fn command_line(plan: &DevClusterPlan, count: u16, saved: &SavedDevNode) -> String {
@@ -439,12 +426,5 @@ mod tests {
 
         std::fs::write(dir.path().join(SAVED_NODES_FILE), "{").unwrap();
         assert!(matches!(saved_nodes(dir.path()), Err(CliError::Failed(_))));
-    }
-
-    #[test]
-    fn arguments_are_quoted_for_the_shell() {
-        assert_eq!(shell_quote("it's"), r"'it'\''s'");
-        assert_eq!(shell_quote(""), "''");
-        assert_eq!(shell_quote("--a=b:1,c"), "--a=b:1,c");
     }
 }

@@ -5,10 +5,10 @@ use std::{fs, io};
 
 use a3_types::AccessToken;
 
-use super::plan::quoted_path;
 use crate::cli::CliError;
 use crate::cli::ca::{create, write_private};
 use crate::cli::client::credentials::{self, DEV_CA_FILE};
+use crate::cli::output::shell::quoted_path;
 
 /// The lifetime of the admin token. Clients read the token only once, so it must outlast the
 /// cluster.

@@ -6,9 +6,10 @@ use std::time::Duration;
 use a3_storage::{DatabaseProblem, can_restore_log, pending_problem, read_identity};
 use a3_types::majority;
 
-use super::plan::{DevNodePlan, node_data_dir, quoted_path};
+use super::plan::{DevNodePlan, node_data_dir};
 use crate::cli::CliError;
 use crate::cli::client::{Client, with_timeout};
+use crate::cli::output::shell::quoted_path;
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 

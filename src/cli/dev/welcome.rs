@@ -4,12 +4,13 @@ use std::path::Path;
 
 use super::cluster::DevCluster;
 use super::lessons::lesson::BUILT_IN_LESSON_SOURCES;
-use super::plan::{DevNodePlan, quoted_path, shell_quote};
+use super::plan::DevNodePlan;
 use super::process::is_on_path;
 use super::secure::DevSecurity;
 use crate::cli::client::dev_nodes::SUGGESTED_HOSTS_MAX;
 use crate::cli::client::host::DEFAULT_ADDRESS;
 use crate::cli::dev_control::socket::{DEV_DIR_ENV_VAR, is_discoverable};
+use crate::cli::output::shell::{quoted_path, shell_quote};
 use crate::cli::output::terminal::wrap_if_terminal;
 
 /// The directory and credential files that belong to a cluster.

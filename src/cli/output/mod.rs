@@ -2,6 +2,7 @@
 
 pub(super) mod key_progress;
 pub(super) mod part_file;
+pub(super) mod shell;
 pub(super) mod terminal;
 pub(in crate::cli) mod transfer;
 

@@ -19,10 +19,10 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::lessons::lesson::{self, Lesson, built_in};
 use super::lessons::runner::LessonRunner;
-use super::plan::{quoted_path, shell_quote};
 use super::session::{DevSession, SessionOptions};
 use crate::cli::client::block_on;
 use crate::cli::client::host::DEFAULT_ADDRESS;
+use crate::cli::output::shell::{quoted_path, shell_quote};
 use crate::cli::reference::markup::Screen;
 use crate::cli::{CliError, output};
 use crate::system::StopSignals;
