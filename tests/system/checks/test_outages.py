@@ -10,7 +10,7 @@ import shutil
 import subprocess
 import time
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import NamedTuple
 
 import pytest
@@ -67,8 +67,6 @@ class Outage:
     end: Callable[[], object]
     sample: list[str]
     """One key from each replica set."""
-    keys_without_replica: set[str] = field(default_factory=set)
-    """The keys whose home replicas are all down."""
 
     def a3(self, command: str, seconds: float = PROMPT_SECONDS) -> tuple[bool, str]:
         """Runs a command against n1, and returns whether it succeeded along with its output."""
@@ -110,8 +108,7 @@ def outage_of(scenario: Scenario) -> Iterator[Outage]:
         os.environ["CLUSTER_CA"] = str(cluster.start_for_load(is_secured=True))
         os.chdir(cluster.folder)
         first = cluster.nodes[0]
-        homes_of = {key: frozenset(first.put(key, b"7", consistency="all").json()["replicas"]) for key in KEYS}
-        sample = {homes: key for key, homes in homes_of.items()}
+        sample = {frozenset(first.put(key, b"7", consistency="all").json()["replicas"]): key for key in KEYS}
         # The members that go down share a key, which is the hard case.
         names = max((sorted(homes - {"n1", "n2"}) for homes in sample), key=len)[:scenario.down]
         down = [node for node in cluster.nodes if node.name in names]
@@ -133,8 +130,7 @@ def outage_of(scenario: Scenario) -> Iterator[Outage]:
                 return [one["id"] for one in members if one["reachable"] and one.get("state") == "starting"] == names
             return [one["id"] for one in members if one["liveness"] == "down"] == names
 
-        keys_without_replica = {key for key, homes in homes_of.items() if homes.issubset(names)}
-        outage = Outage(cluster, down, end, list(sample.values()), keys_without_replica)
+        outage = Outage(cluster, down, end, list(sample.values()))
         assert outage.a3("backup --cluster before")[0] and outage.a3("export keys.ndjson")[0]
         for node in down:
             if scenario.is_rebuilding:
@@ -175,8 +171,7 @@ def test_commands(name: str) -> None:
             faults += [fault for command, text in failures.items() for fault in faults_of_message(outage, command, text)][:1]
             failed += failures
 
-        # A change reorders the fallbacks, so a read may miss a value that exists only as hints.
-        served = outage.writable() - outage.keys_without_replica
+        served = outage.writable()
         for command in (template.format(down=outage.down[0].name) for template in CHANGES):
             works, text = outage.a3(f"{command} --yes")
             note(f"{command}: {'starts' if works else text.splitlines()[0]}")

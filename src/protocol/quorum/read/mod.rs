@@ -43,7 +43,7 @@ use crate::topology::ring::{Placement, WriteSet};
 pub struct ReadToSend {
     pub to: NodeNum,
     pub part: ReadPart,
-    /// Whether the node is a fallback, which must look at its hints, too.
+    /// Whether the node acts as a fallback, and so must look at its hints, too.
     pub hints: bool,
 }
 
@@ -253,7 +253,7 @@ impl ReadMachine {
         let differs = |(node, reply): (NodeNum, &Reply<Option<RecordSummary>>)| match reply {
             // A missing copy needs repair only on a home replica.
             Reply::Given(None) => self.placement().is_home(node),
-            Reply::Given(Some(seen)) => seen.copy_order() < newest,
+            Reply::Given(Some(seen)) => seen.copy_order() < newest || self.is_standing_in(node),
             reply => *reply == Reply::Failed(ReplyError::Refused(Refusal::Damaged)),
         };
         // If only fallbacks have the newest record, the home replicas need it, too.
@@ -265,7 +265,7 @@ impl ReadMachine {
         let Some(newest) = self.record.as_ref().map(Record::copy_order) else {
             return SmallVec::new();
         };
-        self.holders_of(newest).filter(|node| self.placement().is_home(*node)).collect()
+        self.holders_of(newest).filter(|node| !self.answers_from_hints(*node)).collect()
     }
 
     /// Whether a majority of the home replicas in every write set replied. At level `one`, a single
@@ -352,6 +352,19 @@ impl ReadMachine {
         stand_ins.zip(failed_homes).count()
     }
 
+    /// Whether a moving slot's new replica acts as a fallback for an old one that is down. It may
+    /// hold hints from before the change, so its copy is not known to be its own row.
+    fn is_standing_in(&self, node: NodeNum) -> bool {
+        let placement = self.placement();
+        self.level == Level::Quorum
+            && placement.gaining.contains(&node)
+            && self.avoided_replicas.iter().any(|avoided| placement.was_home(*avoided))
+    }
+
+    fn answers_from_hints(&self, node: NodeNum) -> bool {
+        !self.placement().is_home(node) || self.is_standing_in(node)
+    }
+
     /// Returns the next node to ask, and whether it is a home replica. The order is: reachable home
     /// replicas, reachable fallbacks, slow or unresponsive home replicas, and finally slow or
     /// unresponsive fallbacks.
@@ -396,7 +409,7 @@ impl ReadMachine {
             self.fetching_from =
                 self.newest_copy_order().and_then(|newest| self.holders_of(newest).next());
             if let Some(to) = self.fetching_from {
-                let hints = !self.placement().is_home(to);
+                let hints = self.answers_from_hints(to);
                 requests.push(ReadToSend { to, part: ReadPart::Record, hints });
             }
         }
@@ -419,7 +432,7 @@ impl ReadMachine {
                 _ => ReadPart::Version,
             };
             self.replies.set(to, Reply::Pending);
-            requests.push(ReadToSend { to, part, hints: !is_home });
+            requests.push(ReadToSend { to, part, hints: self.answers_from_hints(to) });
         }
         requests
     }

@@ -59,8 +59,9 @@ impl ReadMachine {
     /// record has to finish first.
     pub(super) fn ask_again(&mut self) -> SmallVec<[ReadToSend; 4]> {
         let idle_nodes = self.early_replies().filter(|node| self.fetching_from != Some(*node));
-        let requests: SmallVec<[ReadToSend; 4]> =
-            idle_nodes.map(|to| ReadToSend { to, part: ReadPart::Version, hints: false }).collect();
+        let request_version =
+            |to| ReadToSend { to, part: ReadPart::Version, hints: self.answers_from_hints(to) };
+        let requests: SmallVec<[ReadToSend; 4]> = idle_nodes.map(request_version).collect();
 
         for request in &requests {
             if let Some(Reply::Given(seen)) = self.replies.get(request.to) {

@@ -8,6 +8,7 @@ use a3_types::{
 use crate::peers::health_view::ClusterHealthView;
 use crate::quorum::testing::*;
 use crate::quorum::{QuorumState, Reachability, ReadMachine, ReadToSend};
+use crate::topology::ring::Placement;
 
 fn machine(homes: &[u16], fallbacks: &[u16], level: Level) -> ReadMachine {
     ReadMachine::new(placement(&[homes], fallbacks), level, Hlc::ZERO, false)
@@ -515,4 +516,36 @@ fn late_replies_of_both_home_replicas_finish_the_read() {
 
     assert_eq!(machine.state(), QuorumState::Met);
     assert!(machine.is_strict());
+}
+
+/// Returns a read of a slot that n1 and n2 own, and that n3 is gaining.
+fn read_during_change(level: Level) -> ReadMachine {
+    let mut placement = Placement::clone(&placement(&[&[1, 2], &[1, 2, 3]], &[4, 5]));
+    placement.gaining = nodes(&[3]).into_iter().collect();
+    ReadMachine::new(placement.into(), level, Hlc::ZERO, false)
+}
+
+#[test]
+fn new_replica_answers_from_its_hints_while_it_stands_in() {
+    let both_down = down(&[1, 2]);
+    let mut machine = read_during_change(Level::Quorum);
+    let mut requests = machine.start(&ClusterHealthView::new(n(4)), &both_down);
+
+    while let Some(request) = requests.pop() {
+        let hint = Some(version(5, 1)).filter(|_| request.to == n(3) && request.hints);
+        requests.extend(machine.on_reply(request.to, record_reply(hint), &both_down));
+    }
+
+    assert_eq!(machine.state(), QuorumState::Met);
+    assert_eq!(machine.record().map(|record| record.version), Some(version(5, 1)));
+    assert!(machine.up_to_date_nodes().is_empty(), "a hint is not the replica's row");
+    assert!(machine.needs_repair());
+}
+
+#[test]
+fn new_replica_ignores_its_hints_while_the_old_ones_are_up() {
+    let requests = read_during_change(Level::All).start(&ClusterHealthView::new(n(3)), &all_up);
+    let at_quorum = read_during_change(Level::Quorum).start(&ClusterHealthView::new(n(3)), &all_up);
+
+    assert!(requests.iter().chain(&at_quorum).all(|request| !request.hints));
 }
