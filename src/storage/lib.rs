@@ -55,8 +55,8 @@ mod tests;
 
 use a3_ports::metrics::Metric;
 pub use backup::{
-    ExportError, ExportSummary, ExportedNode, RestoreError, RestoreOptions, RestoreSummary, export,
-    restore,
+    ExportError, ExportSummary, ExportedNode, FileKind, RestoreError, RestoreOptions,
+    RestoreSummary, export, restore,
 };
 pub use database::batch_error::BatchError;
 pub use database::connection::SyncMode;

@@ -176,6 +176,54 @@ fn import_says_what_is_missing_and_how_to_go_on() {
 }
 
 #[test]
+fn import_names_the_keys_that_it_skipped() {
+    let terminal = Terminal::start();
+    for line in ["put qa/gone 1", "put qa/new 1", "export file", "delete qa/gone", "put qa/new 2"] {
+        terminal.run_ok(&format!("a3 {line}"));
+    }
+
+    let (code, _, stderr) = terminal.run("a3 import file");
+
+    assert_eq!(code, 0, "{stderr}");
+    assert!(stderr.contains("skipped 1 key with a newer value: qa/new\n"), "{stderr}");
+    assert!(stderr.contains("skipped 1 key deleted since the export: qa/gone\n"), "{stderr}");
+    assert_eq!(stderr.matches("--restamp").count(), 2, "{stderr}");
+
+    let (_, _, stderr) = terminal.run("a3 import file --if-absent");
+    assert!(!stderr.contains("skipped"), "{stderr}");
+    assert_eq!(terminal.run_ok("a3 get qa/gone"), "1");
+
+    terminal.run_ok("a3 import file --restamp");
+    assert_eq!(terminal.run_ok("a3 get qa/new"), "1");
+}
+
+#[test]
+fn restore_advises_an_import_only_for_what_can_be_imported() {
+    let terminal = Terminal::start();
+    for line in ["put users/ada 1", "backup n.db", "export all.ndjson", "export all.csv"] {
+        terminal.run_ok(&format!("a3 {line}"));
+    }
+    std::fs::write(terminal.dir.path().join("n.db.gz"), b"\x1f\x8b\x08").unwrap();
+
+    for (file, advice) in [
+        ("n.db", Some("a3 export --backup n.db | a3 import --if-absent")),
+        ("all.ndjson", Some("`a3 import`")),
+        ("all.csv", Some("`a3 import`")),
+        ("n.db.gz", None),
+        ("missing.db", None),
+    ] {
+        let (code, _, stderr) = terminal.run(&format!("a3 restore {file} --prefix users/"));
+
+        assert_eq!(code, 2, "{stderr}");
+        assert_eq!(stderr.contains("a3 import"), advice.is_some(), "{stderr}");
+        assert!(stderr.contains(advice.unwrap_or(file)), "{stderr}");
+    }
+
+    let (_, _, stderr) = terminal.run("a3 import n.db");
+    assert!(stderr.contains("a3 export --backup FILE | a3 import --if-absent"), "{stderr}");
+}
+
+#[test]
 fn import_keeps_the_dates_that_label_a_table() {
     let terminal = Terminal::start();
     std::fs::write(terminal.dir.path().join("file"), ",id,total\n2026-05-03,7,12\n").unwrap();

@@ -35,7 +35,9 @@ use crate::cli::client::{
 };
 use crate::cli::output::transfer::TransferProgressLine;
 use crate::cli::output::{self, Output, from_json};
-use crate::rest::problem::{ImportBody, LABEL_COLUMN, LinePreview, LineProblem, ProblemBody};
+use crate::rest::problem::{
+    ImportBody, LABEL_COLUMN, LeftOutKeys, LinePreview, LineProblem, ProblemBody,
+};
 
 const READ_BUFFER_BYTES: usize = 64 * 1024;
 /// How long the upload may stall on an open connection before the command fails.
@@ -154,15 +156,11 @@ impl Import {
             ));
         }
 
-        let purged = result.left_out.as_ref().map(|keys| &keys.purged);
-        if let Some(keys) = purged.filter(|keys| keys.count > 0) {
-            output::print_note(&format!(
-                "skipped {} that may have been deleted since the export: {}\nTo store all missing \
-                 keys, add \
-                 --if-absent",
-                pluralize(keys.count, "key"),
-                keys.format_sample()
-            ));
+        // With `--if-absent`, the user has asked to skip the keys that exist.
+        if !self.if_absent
+            && let Some(left_out) = &result.left_out
+        {
+            print_skipped_keys(left_out);
         }
     }
 
@@ -212,6 +210,24 @@ impl Import {
         );
         let (head, body) = with_progress(response, &bytes_sent, progress, host).await?.into_parts();
         Ok((head.status.as_u16(), read_body(body, host).await?))
+    }
+}
+
+/// Names the keys whose values were not stored, and the option that would store them.
+fn print_skipped_keys(LeftOutKeys { changed, deleted, purged }: &LeftOutKeys) {
+    let for_missing_keys = "To store all missing keys, add --if-absent. To overwrite newer values \
+        too, add --restamp instead";
+
+    for (keys, reason, advice) in [
+        (changed, "with a newer value", "To overwrite newer values, add --restamp"),
+        (deleted, "deleted since the export", for_missing_keys),
+        (purged, "that may have been deleted since the export", for_missing_keys),
+    ] {
+        if keys.count > 0 {
+            let count = pluralize(keys.count, "key");
+            let sample = keys.format_sample();
+            output::print_note(&format!("skipped {count} {reason}: {sample}\n{advice}"));
+        }
     }
 }
 

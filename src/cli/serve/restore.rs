@@ -1,10 +1,10 @@
 //! `a3 restore`: recreates a stopped node's data directory from a backup file. Cluster backups are
 //! handed off to `cluster::backup`.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use a3_ports::Clock as _;
-use a3_storage::{RestoreError, RestoreOptions, RestoreSummary};
+use a3_storage::{FileKind, RestoreError, RestoreOptions, RestoreSummary};
 use a3_types::text::pluralize;
 use clap::Args;
 use serde_json::json;
@@ -13,6 +13,7 @@ use super::settings::SettingFlags;
 use crate::cli::CliError;
 use crate::cli::client::{HostArgs, block_on};
 use crate::cli::cluster::backup::restore::RestoreArgs;
+use crate::cli::output::shell::quoted_path;
 use crate::cli::output::{self, Output};
 use crate::system::{SystemClock, SystemEntropy};
 
@@ -47,11 +48,7 @@ impl Restore {
             return block_on(self.cluster.run(&self.file, &self.target.host, self.output));
         }
         if self.cluster.needs_cluster_backup() {
-            let file = self.file.display();
-            return Err(CliError::Usage(format!(
-                "{file} is not a directory; these options need a backup from a3 backup --cluster. \
-                 To load an export, use `a3 import`"
-            )));
+            return Err(CliError::Usage(explain_missing_cluster_backup(&self.file)));
         }
 
         self.restore_node()
@@ -83,6 +80,25 @@ impl Restore {
         }
         output::print_line(&summary(&options, &restored))
     }
+}
+
+/// Says that the options need a cluster backup, and how this file can be loaded instead.
+fn explain_missing_cluster_backup(path: &Path) -> String {
+    let file = path.display();
+    let advice = match FileKind::of(path) {
+        Ok(FileKind::Export) => ". To load an export, use `a3 import`".to_owned(),
+        Ok(FileKind::Database) => format!(
+            ". This is a node's backup, which has only that node's keys. To bring back each of \
+             them that is missing, whatever its prefix, run: a3 export --backup {} | a3 import \
+             --if-absent",
+            quoted_path(path)
+        ),
+        Ok(_) => String::new(),
+        Err(error) => return format!("{file}: {error}"),
+    };
+    format!(
+        "{file} is not a directory; these options need a backup from a3 backup --cluster{advice}"
+    )
 }
 
 fn summary(options: &RestoreOptions, restored: &RestoreSummary) -> String {

@@ -24,7 +24,11 @@ const UNSUPPORTED_FORMATS: [(&[u8], &str); 4] = [
     (b"PK\x03\x04", "the body is a ZIP file, such as a spreadsheet; save it as CSV"),
     (b"\xd0\xcf\x11\xe0", "the body is an Excel file (.xls); save it as CSV"),
     (b"\x1f\x8b", "the body is compressed with gzip; decompress it first with `gunzip -c FILE`"),
-    (b"SQLite format 3\0", "the body is a SQLite database; to load a backup, use `a3 restore`"),
+    (
+        b"SQLite format 3\0",
+        "the body is a SQLite database; to restore a node from its backup, use `a3 restore`. To \
+         bring back missing keys from it, run `a3 export --backup FILE | a3 import --if-absent`",
+    ),
 ];
 
 /// The detected format of a body.

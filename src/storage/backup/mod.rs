@@ -15,6 +15,7 @@
 
 pub(crate) mod create;
 pub(crate) mod export;
+mod file_kind;
 mod in_place;
 pub(crate) mod restore;
 mod stopped;
@@ -22,6 +23,7 @@ mod verify;
 
 pub(crate) use create::{BackupSource, Backups};
 pub use export::{ExportError, ExportSummary, ExportedNode, export};
+pub use file_kind::FileKind;
 pub use restore::{RestoreError, RestoreOptions, RestoreSummary, restore};
 
 use std::fs::File;

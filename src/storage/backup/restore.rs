@@ -51,8 +51,8 @@ use a3_types::{
 };
 use rusqlite::{Connection, OpenFlags, params};
 
-use super::read_metadata;
 use super::verify::{self, InvalidBackup};
+use super::{FileKind, read_metadata};
 use crate::OpenError;
 use crate::database::batch_error::indicates_damage_or_bad_schema;
 use crate::database::files::sync_directory;
@@ -314,8 +314,9 @@ impl Restore<'_> {
             return Err(self.invalid_backup_error("the file is empty"));
         }
         if let Some(reason) = page_check::check_header(database).map_err(io_error(database))? {
-            let advice = "to load an export, use `a3 import`";
-            return Err(self.invalid_backup_error(format!("{reason}; {advice}")));
+            let is_export = FileKind::of(database).map_err(io_error(database))? == FileKind::Export;
+            let advice = if is_export { "; to load an export, use `a3 import`" } else { "" };
+            return Err(self.invalid_backup_error(format!("{reason}{advice}")));
         }
 
         let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;

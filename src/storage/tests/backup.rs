@@ -223,6 +223,7 @@ fn damaged_backups_are_rejected_with_the_reason() {
         *bytes = b"no database at all, but long enough for a header of a hundred bytes".repeat(4)
     });
     assert!(text.contains("header"), "{text}");
+    assert!(!text.contains("a3 import"), "{text}");
 
     let export = error_after(&|bytes| *bytes = br#"{"key":"a","value":"1"}"#.to_vec());
     assert!(export.contains("`a3 import`"), "{export}");
