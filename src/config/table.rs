@@ -314,9 +314,10 @@ settings! {
 
     REQUEST_TIMEOUT: SettingKind::Duration { min_ms: 50, max_ms: MINUTE },
         SettingDefault::Text("1s"),
-        "Timeout for requests that do not specify ?timeout=. From 1s on, they wait up to 4s \
-         longer for nodes that are slow but alive. Distance and high size limits extend it: with \
-         a 64MiB prefix, a PUT of any key can take 9s to fail.";
+        "Timeout for requests that do not specify ?timeout=. If this setting is 1s or more, a \
+         request may wait another 4s for nodes that are slow but alive. Distant members and high \
+         size limits extend the timeout. For example, if one prefix allows 64MiB values, a PUT of \
+         any key can take 9s to fail.";
 
     CORS_ORIGINS: SettingKind::Origins, SettingDefault::Text(""),
         "Comma-separated origins that may call the REST API from a browser, such as \
