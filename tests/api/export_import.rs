@@ -497,6 +497,27 @@ async fn csv_whose_newlines_curl_has_stripped_is_rejected() {
     }
     let header_only = node.request("POST", "/import?key_column=id", CSV, "id,name").await;
     assert_eq!(header_only.status, 200, "{header_only:?}");
+    assert!(header_only.json()["read_as"].as_str().unwrap().contains("--data-binary"));
+}
+
+#[tokio::test]
+async fn every_rejected_table_without_a_line_break_gets_the_advice_about_curl() {
+    let cluster = Cluster::single().await;
+    let form = "application/x-www-form-urlencoded";
+
+    for (query, content_type, body) in [
+        ("?key_column=email", form, "name,emailada,a@bbob,b@c"),
+        ("?key_column=email", "text/csv", "name,emailada,a@bbob,b@c"),
+        ("?key_column=name", &format!("{form}; charset=utf-8"), "name,emailada,a@b"),
+        ("", form, "key,valuea,1b,2"),
+    ] {
+        let path = format!("/import{query}");
+        let response =
+            cluster.at(1).request("POST", &path, &[("content-type", content_type)], body).await;
+
+        let problem = response.problem(400, "bad-body");
+        assert!(problem["detail"].as_str().unwrap().contains("--data-binary"), "{problem}");
+    }
 }
 
 #[tokio::test]

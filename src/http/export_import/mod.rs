@@ -28,8 +28,8 @@ mod tests;
 use std::sync::Arc;
 
 use a3_types::limits::VALUE_BYTES_CEILING;
-use axum::http::HeaderMap;
 use axum::http::header::CONTENT_TYPE;
+use axum::http::{HeaderMap, HeaderValue};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
@@ -68,14 +68,19 @@ const FORMAT: ParameterKind<TransferFormat> = ParameterKind::new(
 /// The content type that curl sends by default, also with `-d`, which strips a file's newlines.
 const FORM: &str = "application/x-www-form-urlencoded";
 
+/// Returns a content type in lowercase, and without parameters such as its charset.
+fn media_type(content_type: &HeaderValue) -> String {
+    let text = String::from_utf8_lossy(content_type.as_bytes());
+    text.split(';').next().unwrap_or_default().trim().to_ascii_lowercase()
+}
+
 impl TransferFormat {
     /// Returns the format that the `Content-Type` header declares, or `None` for the generic types
     /// that clients send by default. Fails if the type is not supported.
     fn from_content_type(headers: &HeaderMap) -> Result<Option<Self>, String> {
         let Some(content_type) = headers.get(CONTENT_TYPE) else { return Ok(None) };
-        let text = String::from_utf8_lossy(content_type.as_bytes()).to_ascii_lowercase();
 
-        match text.split(';').next().unwrap_or_default().trim() {
+        match media_type(content_type).as_str() {
             // Browsers on Windows label CSV files with Excel's content type.
             "" | "text/plain" | "application/octet-stream" | FORM | "application/vnd.ms-excel" => {
                 Ok(None)

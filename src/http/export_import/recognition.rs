@@ -5,18 +5,21 @@ use bytes::{Bytes, BytesMut};
 use serde::de::IgnoredAny;
 use serde_json::Deserializer;
 
-use super::csv::{CsvLayout, CsvRowReader, HEADER_BYTES_MAX, single_line_error};
+use super::csv::{CsvLayout, CsvRowReader, HEADER_BYTES_MAX, bad_header};
 use super::encoding::TextDecoder;
 use super::json_values::JsonRecordReader;
 use super::key_columns::{KeyColumns, ROW_BYTES_MAX, SeenKeys};
 use super::line::{DETECTION_BYTES_MAX, NumberedLine};
 use super::ndjson::NdjsonLineReader;
-use super::{FORM, TransferFormat};
+use super::{FORM, TransferFormat, media_type};
 use crate::http::problem::{Code, Problem};
 
 /// How many times format detection may be retried as soon as a new line arrives. Without these
 /// early retries, a client that sends one line at a time could stall while we wait for more input.
 const EAGER_DETECTIONS_MAX: usize = 64;
+/// Advice for a table that has no line break, and therefore no row.
+const SINGLE_LINE_ADVICE: &str = "the body is a single line; `curl -d` strips newlines, so send \
+    the file with --data-binary or -T";
 /// The fields of an etcd response. Any can come first, since tools such as `jq -S` reorder them.
 const ETCD_FIELDS: [&[u8]; 4] = [b"\"header\"", b"\"kvs\"", b"\"more\"", b"\"count\""];
 /// The magic numbers of files that are often uploaded by mistake, and the error for each.
@@ -178,7 +181,14 @@ fn detect_csv(
         let detail = "the body is a binary file; only CSV and JSON can be imported";
         return Err(Problem::new(Code::BadRequest, detail));
     }
+    if is_single_line(start) && !start.trim_ascii().is_empty() {
+        return Err(error.with_advice(SINGLE_LINE_ADVICE));
+    }
     Err(error)
+}
+
+fn is_single_line(text: &[u8]) -> bool {
+    !contains_any(text, &[b"\n", b"\r"])
 }
 
 fn contains_any(text: &[u8], parts: &[&[u8]]) -> bool {
@@ -242,7 +252,10 @@ impl BodyRecordReader {
     }
 
     pub(super) fn with_content_type(self, content_type: Option<&HeaderValue>) -> Self {
-        Self { may_lack_newlines: content_type.is_some_and(|found| found == FORM), ..self }
+        Self {
+            may_lack_newlines: content_type.is_some_and(|found| media_type(found) == FORM),
+            ..self
+        }
     }
 
     /// Adds a chunk of the body. The caller must have consumed all earlier records, and must set
@@ -288,13 +301,17 @@ impl BodyRecordReader {
         };
 
         // Without its newlines, a table would pass for a header that no rows follow.
-        let is_single_line = !contains_any(&self.detection_buffer, &[b"\n", b"\r"]);
-        if matches!(layout, BodyLayout::Csv(_)) && self.may_lack_newlines && is_single_line {
-            return Err(single_line_error());
+        let is_lone_header =
+            matches!(layout, BodyLayout::Csv(_)) && is_single_line(&self.detection_buffer);
+        if is_lone_header && self.may_lack_newlines {
+            return Err(bad_header(SINGLE_LINE_ADVICE.into()));
         }
 
         self.format_description =
             layout.describe(if self.decoder.is_utf16() { "UTF-16" } else { "UTF-8" });
+        if is_lone_header {
+            self.format_description += &format!("; {SINGLE_LINE_ADVICE}");
+        }
 
         let start = self.detection_buffer.split().freeze();
         let line_bytes_max = self.line_bytes_max;

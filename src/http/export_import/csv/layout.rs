@@ -128,10 +128,7 @@ impl CsvLayout {
 
             check_title_lines(&titles, separator, line_number)?;
             check_encoding(row, separator, line_number)?;
-            let columns =
-                parse_columns(&cells, line_number, key_columns.is_some()).map_err(|problem| {
-                    if line_length(start).is_some() { problem } else { single_line_error() }
-                })?;
+            let columns = parse_columns(&cells, line_number, key_columns.is_some())?;
 
             let has_space_after_separator =
                 cells.len() > 1 && cells[1..].iter().all(|cell| cell.starts_with(' '));
@@ -229,13 +226,6 @@ fn first_row(text: &[u8], at_eof: bool, separator: u8) -> Option<&[u8]> {
     }
 
     if at_eof { through_line_at(0) } else { None }
-}
-
-/// Returns the error for a body that seems to consist of nothing but a header.
-pub(in crate::http::export_import) fn single_line_error() -> Problem {
-    let detail = "the body is a single line; `curl -d` strips newlines, so send the file with \
-        --data-binary or -T";
-    bad_header(detail.into())
 }
 
 /// Returns the length of the first line including its `\n`, `\r\n` or `\r`. Returns `None` if the
@@ -444,7 +434,7 @@ fn is_shell_safe(name: &str) -> bool {
         && name.chars().all(|c| c.is_alphanumeric() || c == '_')
 }
 
-fn bad_header(reason: String) -> Problem {
+pub(in crate::http::export_import) fn bad_header(reason: String) -> Problem {
     Problem::bad_fields(vec![BadParameter { name: "key".into(), reason }])
 }
 
@@ -531,7 +521,6 @@ mod tests {
         assert!(detail("\nkey,notes\n").starts_with("notes: unknown column in line 2"));
         assert!(detail("key,Key\n").starts_with("Key: duplicate column name in line 1"));
         assert!(detail("a,1\nkey,value\n").contains("line 1 above it has several cells"));
-        assert!(detail("key,valuea,1b,2").contains("--data-binary"));
         assert!(detail(&"x\n".repeat(100)).contains("line 1 is \"x\""));
     }
 }

@@ -23,7 +23,7 @@ use serde_json::json;
 
 use a3_types::text::pluralize;
 use labels::LABEL_FIELD;
-pub(super) use layout::{CsvLayout, HEADER_BYTES_MAX, single_line_error};
+pub(super) use layout::{CsvLayout, HEADER_BYTES_MAX, bad_header};
 use layout::{NOT_UTF8, TWO_ROW_HEADER_ADVICE};
 
 use super::line::{LineError, LineFields, NumberedLine};
