@@ -326,6 +326,7 @@ impl<A: DiskAccess> NodeStateStore for ModelStore<A> {
     }
 
     fn shrink_clock_reservation(&self, last: Hlc) -> StoreFuture<()> {
+        // Nothing is delivered here after the clock has closed, so `last` covers the handoff floors.
         self.change(move |disk| disk.clock_reservation = last)
     }
 }

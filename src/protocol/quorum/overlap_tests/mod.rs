@@ -3,8 +3,8 @@
 //!
 //! Two writes and then a read run on the real state machines. The search tries every order of their
 //! requests, replies, timeouts and errors, of hinted handoff, and of restarts of the fallback.
-//! Whatever a round has sent may also land anywhere after that round. The read must succeed, too,
-//! unless two nodes fail it.
+//! Whatever a round has sent may also land anywhere after that round. Each operation must
+//! succeed, too, unless two nodes fail it.
 //!
 //! A write is executed and answered in one step, because one whose reply is lost can land afterward
 //! instead. The home replicas are interchangeable, so the read prefers n1.

@@ -84,7 +84,7 @@ pub(super) struct World {
     newest_reported: Option<Hlc>,
     suspicion: Suspicion,
     calls: Vec<Call>,
-    /// The nodes that the read could not use.
+    /// The nodes that the running operation could not use.
     failed_nodes: BTreeSet<NodeNum>,
 }
 
@@ -190,6 +190,10 @@ impl World {
 
     fn begin_write(&mut self, search: &Search, suspicion: Suspicion) {
         self.suspicion = suspicion;
+        // A write does not wait for a replica that it has skipped.
+        if let Suspicion::Disconnected(node) | Suspicion::LastResort(node) = suspicion {
+            self.failed_nodes.insert(node);
+        }
 
         let copy = self.writes.remove(0);
         let placement = Arc::clone(&search.placement);
@@ -252,6 +256,7 @@ impl World {
 
     fn answer(&mut self, search: &Search, index: usize, reply: ReplicaResult) {
         let call = self.calls.remove(index);
+        self.failed_nodes.extend(reply.is_err().then_some(call.to));
 
         let reachability = self.suspicion.reachability();
         match (&mut self.operation, call.request) {
@@ -271,7 +276,6 @@ impl World {
                 self.continue_write(search, &requests);
             }
             (Operation::Read(machine), _) => {
-                self.failed_nodes.extend(reply.is_err().then_some(call.to));
                 let requests = machine.on_reply(call.to, reply, &reachability);
                 self.send_reads(&requests);
             }
@@ -316,6 +320,7 @@ impl World {
             (state, _) => state,
         };
         if state == WriteState::Waiting {
+            assert!(!self.is_stuck(), "the write is stuck: {self:#?}");
             return;
         }
 
@@ -332,6 +337,7 @@ impl World {
         }
 
         if state == WriteState::Failed {
+            assert!(self.failed_nodes.len() > 1, "the write fails needlessly: {self:#?}");
             self.has_failed_write = true;
         } else {
             self.has_lost_write |= self.acknowledged > Some(*copy);
@@ -340,6 +346,7 @@ impl World {
 
         self.calls.clear();
         self.operation = Operation::Idle;
+        self.failed_nodes.clear();
         self.newest_reported = None;
         self.suspicion = Suspicion::None;
     }
@@ -355,6 +362,16 @@ impl World {
         }
     }
 
+    /// Whether a waiting operation depends on a node that has timed out, although it is the only bad
+    /// one.
+    fn is_stuck(&self) -> bool {
+        let mut bad_nodes = self.failed_nodes.clone();
+        bad_nodes.extend(self.calls.iter().map(|call| call.to));
+
+        let has_excuse = bad_nodes.len() > 1 && !self.calls.is_empty();
+        self.calls.iter().all(|call| call.has_timed_out) && !has_excuse
+    }
+
     /// Checks the read, if it has begun. Returns whether it has finished.
     pub(super) fn check_read(&self) -> bool {
         let Operation::Read(machine) = &self.operation else { return false };
@@ -366,8 +383,6 @@ impl World {
             assert!(found >= acknowledged, "the read is stale: {self:#?}");
         }
 
-        let mut bad_nodes = self.failed_nodes.clone();
-        bad_nodes.extend(self.calls.iter().map(|call| call.to));
         match machine.state() {
             QuorumState::Met => true,
             QuorumState::Failed => {
@@ -375,9 +390,7 @@ impl World {
                 true
             }
             QuorumState::Waiting => {
-                let awaits_only_silent_nodes = self.calls.iter().all(|call| call.has_timed_out);
-                let has_excuse = bad_nodes.len() > 1 && !self.calls.is_empty();
-                assert!(!awaits_only_silent_nodes || has_excuse, "the read is stuck: {self:#?}");
+                assert!(!self.is_stuck(), "the read is stuck: {self:#?}");
                 false
             }
         }

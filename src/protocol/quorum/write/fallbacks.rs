@@ -107,7 +107,7 @@ impl WriteMachine {
     }
 
     /// Handles a fallback that reports a newer hint too far in the future to restamp above it. It
-    /// counts as failed, so that another fallback or a slow home replica can complete the quorum.
+    /// counts as failed, so that another fallback or a suspected home replica can complete the quorum.
     pub fn on_fallback_too_far_ahead(
         &mut self,
         from: NodeNum,
@@ -118,7 +118,10 @@ impl WriteMachine {
         let reason = format!("its clock has been {ahead_ms} ms ahead, more than CLOCK_SKEW_MAX");
         self.maybe_stored = true;
         self.hints.on_failure(from, target, true, ReplyError::Other(reason));
-        self.send_to_fallbacks(reachability)
+
+        let mut requests = self.send_to_fallbacks(reachability);
+        requests.extend(self.ask_last_resorts_if_needed(reachability));
+        requests
     }
 
     /// Returns best-effort hints for the home replicas that have neither a copy nor a hint. Call it

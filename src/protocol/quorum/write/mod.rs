@@ -27,14 +27,16 @@
 //!
 //! If a replica is down, the next node on the ring stores a *hint* in its place. When the write
 //! cannot reach W otherwise, that hint is *counted* toward the quorum. This is Dynamo's sloppy
-//! quorum: the write stays available, but the overlap with reads is no longer guaranteed. A write
-//! that a majority of home replicas acknowledges is called *strict*.
+//! quorum. With the default of N = W = 2, for example, a write that cannot reach n2 succeeds once n1
+//! has the record and n3 has a hint. On more than three nodes, such a quorum may not overlap with
+//! a later one. A write that a majority of home replicas acknowledges is called *strict*.
 //!
 //! The newest timestamp wins, so a coordinator whose clock lags could lose against an earlier
 //! write. A home replica therefore reports a newer version (`Superseded`), and so does a fallback
 //! ([`crate::fallback`]). Once a quorum has replied, the coordinator *restamps* the write: it sends
-//! it once more, with a timestamp above all that they reported. On three nodes, any two quorums
-//! share a node, so even a sloppy write gets a higher version than every acknowledged one.
+//! it once more, with a timestamp above all that they reported. On three nodes with two copies or
+//! three, any two quorums share a node, so even a sloppy write at `quorum` gets a higher version than
+//! every acknowledged one.
 //!
 //! Invariants:
 //! - Every copy that counts is on a disk, either at a home replica or as a counted hint for a home
@@ -96,7 +98,7 @@ pub enum WriteState {
 enum WriteReply {
     Acked,
     /// The replica did not store the write, and needs a timestamp above this one. It has either a
-    /// newer version or a purge floor that covers the write.
+    /// newer version, or a *purge floor*: it may have had a newer tombstone, which it has purged.
     NeedsTimestampAbove(Hlc),
 }
 
@@ -131,7 +133,7 @@ pub struct WriteMachine {
     /// Some replica held a live value from a different write.
     had_live_value: bool,
     /// False if the write was retried with a newer timestamp before a majority of the home replicas
-    /// had replied.
+    /// had replied. The write is then not strict.
     majority_replied: bool,
 }
 
@@ -153,7 +155,8 @@ impl WriteMachine {
     }
 
     /// Starts the round. The home replicas get the write, and fallbacks get hints for those that are
-    /// down. If no quorum is possible, nothing is sent.
+    /// down. A replica that has timed out recently is a *last resort*, and is asked only if the
+    /// quorum needs it. If no quorum is possible, nothing is sent.
     pub fn start(&mut self, reachability: ReachabilityFn<'_>) -> SmallVec<[WriteToSend; 4]> {
         let mut requests = self.send_to_home_replicas(&skip_last_resorts(reachability));
         requests.extend(self.send_to_fallbacks(reachability));
@@ -247,9 +250,12 @@ impl WriteMachine {
         };
         let is_other_copy =
             |hint: &WriteHint| !self.home_replies.get(hint.target).is_some_and(may_have_copy);
-        if self.has_enough_copies(may_have_copy, is_other_copy)
-            || self.should_await_remaining_rejections()
-        {
+        if self.has_enough_copies(may_have_copy, is_other_copy) {
+            return WriteState::Waiting;
+        }
+
+        // The write has failed, but the last replies may still prove that it was stored nowhere.
+        if self.should_await_remaining_rejections() {
             WriteState::Waiting
         } else {
             WriteState::Failed
@@ -311,7 +317,8 @@ impl WriteMachine {
     }
 
     /// Whether there are enough copies for the consistency level. `counts` selects the replies to
-    /// include, and `hint_counts` selects the hints.
+    /// include, and `hint_counts` selects the hints. A write set is the key's home replicas, and
+    /// there is a second one only while the topology changes.
     fn has_enough_copies(
         &self,
         counts: impl Fn(&Reply<WriteReply>) -> bool,

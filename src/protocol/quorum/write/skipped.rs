@@ -33,8 +33,8 @@ pub(super) fn skip_last_resorts(
 }
 
 impl WriteMachine {
-    /// At the start of a round, asks the last resorts if there can be no quorum without them. The
-    /// replicas that are left over count as skipped.
+    /// Asks the last resorts if there can be no quorum without them. The replicas that are left over
+    /// count as skipped.
     pub(super) fn ask_last_resorts_if_needed(
         &mut self,
         reachability: ReachabilityFn<'_>,

@@ -232,6 +232,20 @@ fn fallback_that_is_too_far_ahead_is_replaced() {
 }
 
 #[test]
+fn skipped_replica_replaces_the_only_fallback_if_that_is_too_far_ahead() {
+    let n2_has_stalled = recently_silent(&[2], &[]);
+    let mut machine = machine(&[1, 2], &[3], Level::Quorum);
+    machine.start(&n2_has_stalled);
+    machine.on_write_reply(n(1), &stored(None), &n2_has_stalled);
+
+    let requests = machine.on_fallback_too_far_ahead(n(3), n(2), 3_600_000, &n2_has_stalled);
+    assert_eq!(requests.as_slice(), [write(2)]);
+
+    machine.on_write_reply(n(2), &stored(None), &n2_has_stalled);
+    assert_eq!(machine.state(), WriteState::Met);
+}
+
+#[test]
 fn newer_version_does_not_hide_a_full_disk() {
     let mut machine = machine(&[1, 2], &[], Level::All);
     machine.start(&all_up);
