@@ -146,7 +146,8 @@ pub struct RecordBody<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub expires_at_ms: Option<u64>,
-    /// False if the quorum relied on a fallback, in which case the result may be stale.
+    /// False if the quorum relied on a fallback. On three nodes, reads at `quorum` still see every
+    /// acknowledged write, and writes keep their order. Otherwise, the result may be stale.
     pub strict: bool,
     /// The home replicas of the key.
     pub replicas: Vec<NodeName>,

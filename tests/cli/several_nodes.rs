@@ -4,7 +4,7 @@ use std::net::TcpListener;
 
 use serde_json::{Value, json};
 
-use super::fake::FakeNode;
+use super::fake::{FakeNode, response};
 use super::{a3, code_and_output, run, unused_address};
 
 const READY: (&str, u16, &str) = ("GET /readyz", 200, r#"{"ready":true}"#);
@@ -149,4 +149,25 @@ fn trace_is_shown_beside_the_result_and_the_error() {
     assert_eq!(code, 0, "{stderr}");
     assert!(stdout == "v", "{stderr}");
     assert!(stderr.contains("no trace"), "{stderr}");
+}
+
+#[test]
+fn sloppy_read_is_called_stale_only_where_it_can_be() {
+    for (members, level, may_be_stale) in
+        [(3, "quorum", false), (3, "one", true), (4, "quorum", true)]
+    {
+        let node = FakeNode::responding(move |request| match request.line() {
+            "GET /cluster" => {
+                let cluster = serde_json::json!({"members": vec![0; members]});
+                response(200, "", cluster.to_string().as_bytes())
+            }
+            _ => response(200, "A3-Strict: false\r\n", b"anas"),
+        });
+
+        let (code, stdout, stderr) = node.run(&["get", "name", "--consistency", level]);
+
+        assert_eq!((code, stdout.as_str()), (0, "anas"), "{stderr}");
+        assert_eq!(stderr.contains("may be stale"), may_be_stale, "{stderr}");
+        assert_eq!(stderr.contains("a fallback stood in"), !may_be_stale, "{stderr}");
+    }
 }

@@ -92,6 +92,10 @@ impl KeyRequestArgs {
         matches!(self.consistency, Some(Level::Linearizable | Level::All))
     }
 
+    pub(super) fn is_quorum(&self) -> bool {
+        matches!(self.consistency, None | Some(Level::Quorum))
+    }
+
     pub(super) fn headers(&self) -> HeaderMap {
         self.if_match.iter().map(|value| (IF_MATCH, value.clone())).collect()
     }

@@ -5,11 +5,13 @@ use std::io::Write as _;
 use bytes::Bytes;
 use clap::Args;
 use hyper::Method;
+use serde::Deserialize;
+use serde::de::IgnoredAny;
 
 use super::trace::TraceArgs;
 use crate::cli::CliError;
 use crate::cli::arguments::{KeyArg, key_parser};
-use crate::cli::client::{Client, KeyRequestArgs, RestResponse, block_on};
+use crate::cli::client::{Client, KeyRequestArgs, RestResponse, block_on, fetch};
 use crate::cli::output::{self, Output};
 
 const EXAMPLES: &str = "Examples:
@@ -23,6 +25,15 @@ Show what each node did:
 
 const SLOPPY_READ_WARNING: &str =
     "a3: this read is not strict and may be stale (see: a3 explain strict)";
+/// On three nodes, even a sloppy quorum overlaps that of every write.
+const FALLBACK_NOTE: &str =
+    "a3: a fallback stood in for a replica, so this read is not strict (see: a3 explain strict)";
+
+/// The part of `GET /cluster` that gives its size.
+#[derive(Deserialize)]
+struct Members {
+    members: Vec<IgnoredAny>,
+}
 
 /// Print the value of a key, byte for byte.
 ///
@@ -57,7 +68,7 @@ impl Get {
 
         if response.header("a3-strict") == Some("false") && !self.output.is_json() {
             // Print the warning first, because the value may not end with a newline.
-            output::print_note(SLOPPY_READ_WARNING);
+            output::print_note(self.sloppy_read_note());
         }
 
         let response = response
@@ -79,6 +90,17 @@ impl Get {
             let _ = writeln!(std::io::stderr(), "{before}{}{after}", trace.diagram());
         }
         result
+    }
+
+    fn sloppy_read_note(&self) -> &'static str {
+        if !self.request.is_quorum() {
+            return SLOPPY_READ_WARNING;
+        }
+
+        match block_on(fetch(&Client::new(), &self.request.target.host, "/cluster")) {
+            Ok(Members { members }) if members.len() == 3 => FALLBACK_NOTE,
+            _ => SLOPPY_READ_WARNING,
+        }
     }
 
     fn print(&self, response: &RestResponse) -> Result<(), CliError> {

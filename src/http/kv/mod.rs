@@ -161,8 +161,9 @@ const VIEW_PARAMETER: ParameterKind<()> = ParameterKind::new(
                 ("A3-Version" = String, description = "The version."),
                 (
                     "A3-Strict" = bool,
-                    description = "False if the quorum relied on a fallback, in which case the \
-                        result may be stale."
+                    description = "False if the quorum relied on a fallback. On three nodes, reads \
+                        at `quorum` still see every acknowledged write, and writes keep their \
+                        order. Otherwise, the result may be stale."
                 ),
                 ("Last-Modified" = String, description = "The time when the value was written."),
                 (
@@ -216,8 +217,9 @@ pub(super) async fn get(State(api): Api, request: Request) -> Result<Response, P
                 ("A3-Version" = String, description = "The version."),
                 (
                     "A3-Strict" = bool,
-                    description = "False if the quorum relied on a fallback, in which case the \
-                        result may be stale."
+                    description = "False if the quorum relied on a fallback. On three nodes, reads \
+                        at `quorum` still see every acknowledged write, and writes keep their \
+                        order. Otherwise, the result may be stale."
                 ),
                 ("Content-Length" = u64, description = "The length of the value in bytes."),
                 ("Last-Modified" = String, description = "The time when the value was written."),
