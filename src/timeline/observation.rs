@@ -41,6 +41,8 @@ pub(crate) enum Observation<'a> {
         kind: MessageKind,
         subject: Subject<'a>,
     },
+    /// The node has asked a fallback, which may be itself, for its hints.
+    AskedForHints,
     /// The node has handled a message from a peer.
     Handled {
         from: NodeNum,
@@ -86,6 +88,7 @@ impl Observation<'_> {
         matches!(
             self,
             Self::Sent { kind: MessageKind::Read, .. }
+                | Self::AskedForHints
                 | Self::Handled { subject: SubjectId::Read, .. }
                 | Self::Replied { result: Ok(Reaction::Found(_)), .. }
         )
@@ -199,6 +202,14 @@ pub(crate) struct Subject<'a> {
     /// competing proposals share a version.
     #[serde(borrow)]
     pub(crate) proposed: Option<RecordExcerpt<'a>>,
+    /// Whether a read asks for the version alone.
+    pub(crate) is_version_only: bool,
+}
+
+impl From<SubjectId> for Subject<'_> {
+    fn from(id: SubjectId) -> Self {
+        Self { id, proposed: None, is_version_only: false }
+    }
 }
 
 /// Identifies a message by its contents, so that the sender's and receiver's observations of it can

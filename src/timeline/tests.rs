@@ -129,10 +129,7 @@ async fn change_is_attributed_to_the_message_that_arrived() {
     let recording = Recording::new();
     let id = SubjectId::Write(version(1));
     let send = |kind| {
-        recording.n1.record(
-            &key(),
-            &Observation::Sent { to: N2, kind, subject: Subject { id, proposed: None } },
-        )
+        recording.n1.record(&key(), &Observation::Sent { to: N2, kind, subject: Subject::from(id) })
     };
     let [lost, handoff, _] =
         [MessageKind::Write, MessageKind::Handoff, MessageKind::AntiEntropy].map(send);
@@ -159,7 +156,7 @@ async fn hint_that_arrives_after_a_repair_has_its_own_label() {
     recording.store(1, b"green");
 
     let id = SubjectId::Write(version(1));
-    let subject = Subject { id, proposed: None };
+    let subject = Subject::from(id);
     let reply = Reaction::Kept(version(1));
     recording.n1.record(&key(), &Observation::Sent { to: N2, kind: MessageKind::Handoff, subject });
     recording.n2.record(&key(), &Observation::Handled { from: N1, subject: id, reply });
@@ -198,7 +195,7 @@ async fn trimmed_log_shows_a_gap_and_keeps_the_state_of_each_disk() {
 async fn polling_does_not_displace_an_early_write() {
     let recording = Recording::new();
     recording.run(PUT, 1);
-    let subject = Subject { id: SubjectId::Read, proposed: None };
+    let subject = Subject::from(SubjectId::Read);
     for _ in 0..4000 {
         let request = recording.begin(RequestAction::Get, false);
         for _ in 0..10 {
@@ -286,7 +283,7 @@ fn different_values_under_one_version_are_told_apart() {
 async fn full_log_of_a_binary_value_fits_into_a_reply() {
     let recording = Recording::new();
     recording.store(1, &[0x1f; 64]);
-    let subject = Subject { id: SubjectId::Write(version(1)), proposed: None };
+    let subject = Subject::from(SubjectId::Write(version(1)));
     for _ in 0..20_000 {
         let message = Observation::Sent { to: N2, kind: MessageKind::Write, subject };
         recording.n1.record(&key(), &message);

@@ -77,6 +77,8 @@ struct Narrator<'a> {
     inspections: BTreeSet<usize>,
     /// See [`purposes::confirmations`].
     confirmations: BTreeSet<usize>,
+    /// See [`purposes::repeated_reads`].
+    repeated_reads: BTreeSet<usize>,
 }
 
 impl<'a> Narrator<'a> {
@@ -90,6 +92,7 @@ impl<'a> Narrator<'a> {
             expiries: Expiries::from_observations(observations),
             inspections: purposes::inspections(observations, &links),
             confirmations: purposes::confirmations(observations, &links),
+            repeated_reads: purposes::repeated_reads(observations),
             links,
         }
     }
@@ -113,6 +116,7 @@ impl<'a> Narrator<'a> {
                 Some(self.hint_event(node, target, copy, cause))
             }
             Observation::IdempotencyKey { .. }
+            | Observation::AskedForHints
             | Observation::ResponseDropped(_)
             | Observation::Fetched { .. } => None,
             Observation::Fault { label, text } => {

@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use a3_types::NodeNum;
+
 use super::links::CausalLinks;
 use crate::MessageKind;
 use crate::observation::{Moment, Observation, SubjectId, TimedObservation};
@@ -77,6 +79,51 @@ pub(super) fn confirmations(
                 let is_new_expiry = held.expiry() == sent && !predates_request;
                 if is_new_expiry || (held >= sent && !is_stored) {
                     indexes.insert(index);
+                }
+            }
+            _ => {}
+        }
+    }
+    indexes
+}
+
+/// The reads that a node has sent for its running requests.
+#[derive(Default)]
+struct ReadProgress {
+    running_requests: usize,
+    /// Whether requests have overlapped, so that a read cannot be attributed to one of them.
+    is_ambiguous: bool,
+    asked: BTreeSet<NodeNum>,
+    asked_before_fallback: BTreeSet<NodeNum>,
+}
+
+/// Returns the indexes of the reads that ask a home replica for its version again, because a fallback
+/// was asked after it.
+pub(super) fn repeated_reads(observations: &[TimedObservation<'_>]) -> BTreeSet<usize> {
+    let mut indexes = BTreeSet::new();
+    let mut progress_by_node: BTreeMap<NodeNum, ReadProgress> = BTreeMap::new();
+
+    for (index, entry) in observations.iter().enumerate() {
+        let progress = progress_by_node.entry(entry.node).or_default();
+        match entry.observation {
+            Observation::Request(_) => {
+                progress.is_ambiguous |= progress.running_requests > 0;
+                progress.running_requests += 1;
+            }
+            Observation::Response { .. } if progress.running_requests > 1 => {
+                progress.running_requests -= 1;
+            }
+            Observation::Response { .. } => *progress = ReadProgress::default(),
+            Observation::AskedForHints => {
+                progress.asked_before_fallback.clone_from(&progress.asked);
+            }
+            Observation::Sent { to, kind: MessageKind::Read, subject } => {
+                let is_repeated = progress.asked_before_fallback.remove(&to);
+                if is_repeated && subject.is_version_only && !progress.is_ambiguous {
+                    indexes.insert(index);
+                }
+                if progress.running_requests > 0 {
+                    progress.asked.insert(to);
                 }
             }
             _ => {}

@@ -120,6 +120,11 @@ impl<'a> Narrator<'a> {
 
         let (label, name) = self.label_and_phrase(message);
         let text = format!("{from} sends {name} to {to}");
+        let (label, text) = if self.repeated_reads.contains(&index) {
+            ("again".to_owned(), format!("{text} again, because a hint may have moved there"))
+        } else {
+            (label, text)
+        };
         Some(TimelineEvent { label, ..self.message_event(message, EventKind::Sent, text) })
     }
 

@@ -91,7 +91,7 @@ impl<'a> Script<'a> {
     }
 
     fn send(&mut self, kind: MessageKind, id: SubjectId) {
-        let subject = Subject { id, proposed: None };
+        let subject = Subject::from(id);
         self.observe(N1, Observation::Sent { to: N2, kind, subject });
     }
 
@@ -147,7 +147,7 @@ fn short_lifetime_is_also_given_in_milliseconds() {
 fn acceptance_names_its_value() {
     let mut script = Script::default();
     let id = SubjectId::Accept(a3_types::Ballot::default());
-    let subject = Subject { id, proposed: Some(record(1, "blue")) };
+    let subject = Subject { proposed: Some(record(1, "blue")), ..Subject::from(id) };
     script.observe(N1, Observation::Sent { to: N2, kind: MessageKind::Accept, subject });
     script.observe(N2, Observation::Handled { from: N1, subject: id, reply: Reaction::Done });
 
@@ -375,4 +375,27 @@ fn expiry_tombstone_is_a_repair_only_if_it_predates_the_read() {
     let sent = script.events(EventKind::Sent);
     assert_eq!(sent[0].message, Some(MessageKind::Write));
     assert_eq!(sent[1].message, Some(MessageKind::ReadRepair));
+}
+
+#[test]
+fn read_that_is_repeated_after_a_fallback_says_why() {
+    for (asks_fallback, is_version_only, label) in
+        [(true, true, "again"), (true, false, ""), (false, true, "")]
+    {
+        let mut script = Script::default();
+        let request = script.begin(GET);
+        script.send(MessageKind::Read, SubjectId::Read);
+        if asks_fallback {
+            script.observe(N1, Observation::AskedForHints);
+        }
+        let subject = Subject { is_version_only, ..Subject::from(SubjectId::Read) };
+        script.observe(N1, Observation::Sent { to: N2, kind: MessageKind::Read, subject });
+        script.end(request, response(404, version(0)));
+
+        let [first, second] = &script.events(EventKind::Sent)[..] else { panic!("two reads") };
+
+        assert_eq!(first.text, "n1 sends a read to n2");
+        assert_eq!(second.label, label);
+        assert_eq!(second.text.ends_with("because a hint may have moved there"), label == "again");
+    }
 }

@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use a3_ports::{
     CallKind, Deliveries, Delivery, Destination, Header, Inbox, PeerError, PeerHandler, PeerReply,
-    PeerRequest, Peers, ReplicaCall, ReplicaReply, ReplicaRequest, ReplicaResult, ReplyTo,
+    PeerRequest, Peers, ReadPart, ReplicaCall, ReplicaReply, ReplicaRequest, ReplicaResult,
+    ReplyTo,
 };
 use a3_types::{InstanceId, Key, NodeNum, ReplyError};
 use futures_util::FutureExt as _;
@@ -28,6 +29,10 @@ pub struct RecordingPeers {
 
 impl Peers for RecordingPeers {
     fn send(&self, to: NodeNum, call: ReplicaCall, mut reply_to: ReplyTo) {
+        if let ReplicaRequest::Read { key, hints: true, .. } = &call.request {
+            self.recorder.record(key, &Observation::AskedForHints);
+        }
+
         let is_local = to == self.me;
         if let Some((kind, subject)) = classify_call(&call, is_local) {
             let sent =
@@ -174,7 +179,9 @@ fn classify_call(call: &ReplicaCall, is_local: bool) -> Option<(MessageKind, Sub
             (MessageKind::Accept, SubjectId::Accept(accepted.ballot))
         }
     };
-    Some((kind, Subject { id, proposed }))
+    let is_version_only =
+        matches!(call.request, ReplicaRequest::Read { part: ReadPart::Version, .. });
+    Some((kind, Subject { id, proposed, is_version_only }))
 }
 
 /// Returns the key and operation ID, if `request` forwards a conditional write to its proposer.
@@ -184,7 +191,7 @@ fn forwarded_write_id(request: &PeerRequest) -> Option<(Key, u64)> {
 }
 
 fn sent_observation(to: NodeNum, kind: MessageKind, id: SubjectId) -> Observation<'static> {
-    Observation::Sent { to, kind, subject: Subject { id, proposed: None } }
+    Observation::Sent { to, kind, subject: Subject::from(id) }
 }
 
 fn received_observation(from: NodeNum, subject: SubjectId) -> Observation<'static> {
