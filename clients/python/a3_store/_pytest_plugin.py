@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from ._program import find_binary
-from ._redirects import VARIABLES
+from ._redirects import VARIABLES, restore_environment
 from .testing import Cluster
 
 # pytest loads this module in every project that uses the client, so it must also work with old
@@ -32,6 +32,9 @@ def a3_cluster(request: "pytest.FixtureRequest", monkeypatch: "pytest.MonkeyPatc
     marker = request.node.get_closest_marker("a3_cluster")
     cluster = Cluster(*marker.args, **marker.kwargs) if marker else Cluster()
     _clusters_by_test[request.node.nodeid] = cluster
+
+    # Unlike a plain Cluster, the fixture also replaces the credentials, and undoes any change that
+    # the test makes to these variables.
     for name in VARIABLES:
         monkeypatch.delenv(name, raising=False)
     for name, value in cluster.env.items():
@@ -59,3 +62,6 @@ def pytest_runtest_teardown(item: "pytest.Item") -> Generator[None, Any, None]:
     yield
     if cluster := _clusters_by_test.pop(item.nodeid, None):
         cluster.close()
+
+    # If a test uses monkeypatch inside `with Cluster()`, undoing it brings back the closed cluster.
+    restore_environment()

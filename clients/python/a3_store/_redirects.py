@@ -1,33 +1,85 @@
-"""Redirects clients without explicit addresses to the test cluster, to protect real data."""
+"""Redirects clients without explicit addresses to the test cluster, to protect real data.
 
+New clients and child processes find the cluster in the environment. Because A3_HOST is set, a
+loader of `.env` files leaves it alone. A client that already exists has read the environment, so
+it follows the list of running clusters instead.
+"""
+
+import json
 import os
 from collections.abc import Mapping
 
 from ._io import Signal
 
 VARIABLES = ("A3_HOST", "A3_DEV_DIR", "A3_TOKEN", "A3_CA_FILE")
+TEST_CLUSTER = "A3_TEST_CLUSTER"
+"""Holds all variables of the test cluster as JSON. The JavaScript package uses it too."""
 
 active: tuple["Redirect", ...] = ()
 """One for each running test cluster. The newest one applies."""
 has_been_active = False
+_history: list["Redirect"] = []
+"""The redirects that this process has begun, oldest first."""
 _change = Signal()
 
 
 class Redirect:
     def __init__(self, variables: Mapping[str, str]) -> None:
         self.variables = variables
-        self.replaced_host = os.environ.get("A3_HOST")
+        self.regular_host: str | None = (
+            active[0].regular_host if active else os.environ.get("A3_HOST")
+        )
+
+        # A3_TOKEN and A3_CA_FILE stay unchanged, because clients of other clusters need them.
+        self.exported = {
+            "A3_HOST": variables["A3_HOST"],
+            "A3_DEV_DIR": variables["A3_DEV_DIR"],
+            TEST_CLUSTER: json.dumps(variables),
+        }
+        self.replaced = {name: os.environ.get(name) for name in self.exported}
+        os.environ.update(self.exported)
+
+        _history.append(self)
         publish((*active, self))
 
     def end(self) -> None:
         publish(tuple(other for other in active if other is not self))
+        restore_environment()
+
+
+def restore_environment() -> None:
+    """Gives each variable that names a closed cluster the value that it had before that cluster.
+
+    That value may name an older cluster, which has closed in the meantime. Any other value is left
+    alone, because the test has set it, or has already undone its own change.
+    """
+    for name in ("A3_HOST", "A3_DEV_DIR", TEST_CLUSTER):
+        for redirect in reversed(_history):
+            if os.environ.get(name) != redirect.exported[name]:
+                continue
+            if redirect in active:
+                break
+
+            if (value := redirect.replaced[name]) is None:
+                del os.environ[name]
+            else:
+                os.environ[name] = value
 
 
 def environment() -> Mapping[str, str]:
     """Returns the variables for a new client. If the test itself has set A3_HOST, that wins."""
-    if active and active[-1].replaced_host == os.environ.get("A3_HOST"):
+    host = os.environ.get("A3_HOST")
+    # Removing A3_HOST, or restoring its regular value, does not count as setting it.
+    if active and (not host or host == active[-1].regular_host):
         return active[-1].variables
-    return os.environ
+
+    variables: dict[str, str] = json.loads(os.environ.get(TEST_CLUSTER) or "{}")
+    if not host or host != variables.get("A3_HOST"):
+        return os.environ
+
+    # The test may have exported the cluster's credentials itself, perhaps with another token.
+    ca_file = variables.get("A3_CA_FILE")
+    return os.environ if ca_file and ca_file == os.environ.get("A3_CA_FILE") else variables
 
 
 def next_change() -> Signal:

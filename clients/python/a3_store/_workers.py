@@ -9,7 +9,9 @@ import os
 from collections.abc import Callable, Mapping
 
 from . import _redirects
-from ._redirects import VARIABLES, Redirect
+from ._redirects import TEST_CLUSTER, VARIABLES, Redirect
+
+_INHERITED_VARIABLES = (*VARIABLES, TEST_CLUSTER)
 
 
 def redirect_new_workers() -> None:
@@ -27,12 +29,12 @@ class _Inheritance:
         if not _redirects.has_been_active:
             return tuple, ()  # The workers of other tests need not even import this package.
 
-        variables = {name: os.environ[name] for name in VARIABLES if name in os.environ}
+        variables = {name: os.environ[name] for name in _INHERITED_VARIABLES if name in os.environ}
         return _inherit, (_redirects.active, variables)
 
 
 def _inherit(redirects: tuple[Redirect, ...], variables: Mapping[str, str]) -> _Inheritance:
-    for name in VARIABLES:
+    for name in _INHERITED_VARIABLES:
         os.environ.pop(name, None)
     os.environ.update(variables)
     _redirects.publish(redirects)

@@ -97,7 +97,8 @@ class Timeline:
 class Cluster:
     """Starts an empty cluster on free ports.
 
-    Nodes are numbered from 1. The `settings`, such as `DEFAULT_TTL`, apply to every node.
+    Nodes are numbered from 1. The `settings`, such as `DEFAULT_TTL`, apply to every node. Until
+    the cluster closes, child processes and all clients without explicit addresses use it.
     """
 
     def __init__(

@@ -135,6 +135,12 @@ def test_faults(tmp_path: pathlib.Path) -> None:
     run_tests_of_packages(tmp_path, "testing")
 
 
+def test_environment(tmp_path: pathlib.Path) -> None:
+    """Python's clusters export their variables and restore them, in whatever order they close."""
+    shutil.copy(pathlib.Path(ROOT, "clients", "python", "tests", "test_environment.py"), tmp_path)
+    run(python_app(tmp_path, *PYTEST), "-m", "pytest", "test_environment.py")
+
+
 def test_timelines(tmp_path: pathlib.Path) -> None:
     """Both packages return timelines, and save them under a safe file name whatever the key contains."""
     run_tests_of_packages(tmp_path, "timeline")
