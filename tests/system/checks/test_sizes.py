@@ -227,12 +227,16 @@ class Tour:
 
             after = received()
             for node in self.cluster.nodes:
-                fetched = after[node.name] - before.get(node.name, 0)
-                stored = node.metric("a3_store_bytes")
-                if fetched > stored + self.corner.value_bytes:
-                    raise Failed(f"{node.name} fetched {fetched:,.0f} bytes, but stores only {stored:,.0f}")
+                self.check_stores_what_it_fetched(node, after[node.name] - before.get(node.name, 0))
                 if "cannot transfer or drop slots" in pathlib.Path(node.log).read_text():
                     raise Failed(f"{node.name} started a transfer over:\n{node.tail()}")
+
+    def check_stores_what_it_fetched(self, node: Node, fetched: float) -> None:
+        """Polls, because a node samples its size only at intervals."""
+        def stores_enough() -> bool:
+            return bool(fetched <= node.metric("a3_store_bytes") + self.corner.value_bytes)
+
+        wait_until(f"{node.name} stores the {fetched:,.0f} bytes that it fetched", stores_enough, 30)
 
     def join(self) -> None:
         self.cluster.nodes.append(self.newcomer)
