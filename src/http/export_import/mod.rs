@@ -65,7 +65,7 @@ const FORMAT: ParameterKind<TransferFormat> = ParameterKind::new(
     || string_enum(["ndjson", "jsonl", "csv"]),
 );
 
-/// The content type that curl sends by default, also with `-d`, which strips a file's newlines.
+/// The content type that curl sends by default. With `-d`, curl also strips a file's newlines.
 const FORM: &str = "application/x-www-form-urlencoded";
 
 /// Returns a content type in lowercase, and without parameters such as its charset.
