@@ -78,6 +78,22 @@ def test_wrong_clock() -> None:
         shows(cluster, key, anomaly="lost-write", value="green")
 
 
+def test_repeated_read() -> None:
+    """A read that turns to a fallback asks the home replica again, and the timeline says why."""
+    with dev_cluster() as cluster:
+        key = key_at(cluster, "again", "n1", "n2")
+        assert cluster.ask("n1", "PUT", f"/kv/{key}?consistency=all", "blue").ok
+
+        # The read must begin before n3 suspects n2. Otherwise, it asks the fallback first.
+        replica_pid = next(node["pid"] for node in cluster.nodes() if node["node"] == 2)
+        os.kill(replica_pid, signal.SIGSTOP)
+        read = cluster.ask("n3", "GET", f"/kv/{key}?timeout=9s")
+        os.kill(replica_pid, signal.SIGCONT)
+
+        assert read.body == b"blue"
+        shows(cluster, key, kind="sent", node="n3", peer="n1", label="again")
+
+
 def test_duel() -> None:
     """Two proposers compete for the one acceptor that both can reach."""
     with dev_cluster("--rf", "3") as cluster, ThreadPoolExecutor() as pool:
