@@ -253,7 +253,9 @@ impl ReadMachine {
         let differs = |(node, reply): (NodeNum, &Reply<Option<RecordSummary>>)| match reply {
             // A missing copy needs repair only on a home replica.
             Reply::Given(None) => self.placement().is_home(node),
-            Reply::Given(Some(seen)) => seen.copy_order() < newest || self.is_standing_in(node),
+            Reply::Given(Some(seen)) if seen.copy_order() < newest => true,
+            // A strict read must leave the record in rows, and this copy may be a hint.
+            Reply::Given(Some(_)) => self.is_standing_in(node) && self.is_strict(),
             reply => *reply == Reply::Failed(ReplyError::Refused(Refusal::Damaged)),
         };
         // If only fallbacks have the newest record, the home replicas need it, too.
@@ -352,13 +354,19 @@ impl ReadMachine {
         stand_ins.zip(failed_homes).count()
     }
 
-    /// Whether a moving slot's new replica acts as a fallback for an old one that is down. It may
-    /// hold hints from before the change, so its copy is not known to be its own row.
+    /// Whether a moving slot's new replica acts as a fallback, because too few of the old ones are
+    /// up for a quorum. It may hold hints from before the change, so its copy is not known to be
+    /// its own row.
     fn is_standing_in(&self, node: NodeNum) -> bool {
         let placement = self.placement();
+        let needs_stand_in = |set: &WriteSet| {
+            let reachable = set.iter().filter(|home| !self.avoided_replicas.contains(home));
+            !set.contains(&node) && reachable.count() < self.level.replies_needed(set.len())
+        };
+
         self.level == Level::Quorum
             && placement.gaining.contains(&node)
-            && self.avoided_replicas.iter().any(|avoided| placement.was_home(*avoided))
+            && placement.write_sets.iter().any(needs_stand_in)
     }
 
     fn answers_from_hints(&self, node: NodeNum) -> bool {

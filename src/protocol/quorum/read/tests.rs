@@ -518,9 +518,14 @@ fn late_replies_of_both_home_replicas_finish_the_read() {
     assert!(machine.is_strict());
 }
 
-/// Returns a read of a slot that n1 and n2 own, and that n3 is gaining.
-fn read_during_change(level: Level) -> ReadMachine {
-    let mut placement = Placement::clone(&placement(&[&[1, 2], &[1, 2, 3]], &[4, 5]));
+/// The write sets of a slot that gets a third copy.
+const THIRD_COPY: &[&[u16]] = &[&[1, 2], &[1, 2, 3]];
+/// The write sets of a slot with three copies, one of which moves.
+const N6_LEAVES: &[&[u16]] = &[&[1, 2, 6], &[1, 2, 3]];
+
+/// Returns a read of a slot that n3 is gaining.
+fn read_during_change(write_sets: &[&[u16]], level: Level) -> ReadMachine {
+    let mut placement = Placement::clone(&placement(write_sets, &[4, 5]));
     placement.gaining = nodes(&[3]).into_iter().collect();
     ReadMachine::new(placement.into(), level, Hlc::ZERO, false)
 }
@@ -528,7 +533,7 @@ fn read_during_change(level: Level) -> ReadMachine {
 #[test]
 fn new_replica_answers_from_its_hints_while_it_stands_in() {
     let both_down = down(&[1, 2]);
-    let mut machine = read_during_change(Level::Quorum);
+    let mut machine = read_during_change(THIRD_COPY, Level::Quorum);
     let mut requests = machine.start(&ClusterHealthView::new(n(4)), &both_down);
 
     while let Some(request) = requests.pop() {
@@ -544,8 +549,46 @@ fn new_replica_answers_from_its_hints_while_it_stands_in() {
 
 #[test]
 fn new_replica_ignores_its_hints_while_the_old_ones_are_up() {
-    let requests = read_during_change(Level::All).start(&ClusterHealthView::new(n(3)), &all_up);
-    let at_quorum = read_during_change(Level::Quorum).start(&ClusterHealthView::new(n(3)), &all_up);
+    for level in [Level::Quorum, Level::All] {
+        let mut machine = read_during_change(THIRD_COPY, level);
 
-    assert!(requests.iter().chain(&at_quorum).all(|request| !request.hints));
+        let requests = machine.start(&ClusterHealthView::new(n(3)), &all_up);
+
+        assert!(requests.iter().all(|request| !request.hints), "{level}");
+    }
+}
+
+#[test]
+fn equal_copies_need_no_repair_while_an_outage_holds_up_a_change() {
+    let n2_down = down(&[2]);
+
+    for (write_sets, is_strict) in [(THIRD_COPY, false), (N6_LEAVES, true)] {
+        let mut machine = read_during_change(write_sets, Level::Quorum);
+        let mut requests = machine.start(&ClusterHealthView::new(n(1)), &n2_down);
+
+        while let Some(request) = requests.pop() {
+            let reply = record_reply(Some(version(5, 1)));
+            requests.extend(machine.on_reply(request.to, reply, &n2_down));
+        }
+
+        assert_eq!(machine.state(), QuorumState::Met, "{write_sets:?}");
+        assert_eq!(machine.is_strict(), is_strict, "{write_sets:?}");
+        assert!(!machine.needs_repair(), "{write_sets:?}");
+    }
+}
+
+#[test]
+fn strict_read_repairs_a_copy_that_may_be_a_hint() {
+    let others_down = down(&[2, 4, 5]);
+    let n1_slow = |node| if node == n(1) { Reachability::Slow } else { others_down(node) };
+    let mut machine = read_during_change(N6_LEAVES, Level::Quorum);
+    let mut requests = machine.start(&ClusterHealthView::new(n(3)), &n1_slow);
+
+    while let Some(request) = requests.pop() {
+        let reply = record_reply(Some(version(5, 1)));
+        requests.extend(machine.on_reply(request.to, reply, &n1_slow));
+    }
+
+    assert!(machine.is_strict());
+    assert!(machine.needs_repair());
 }
