@@ -153,13 +153,19 @@ fn trace_is_shown_beside_the_result_and_the_error() {
 
 #[test]
 fn sloppy_read_is_called_stale_only_where_it_can_be() {
-    for (members, level, may_be_stale) in
-        [(3, "quorum", false), (3, "one", true), (4, "quorum", true)]
-    {
+    for (members, copies, is_moving, level, may_be_stale) in [
+        (3, 2, false, "quorum", false),
+        (3, 3, false, "quorum", false),
+        (3, 2, false, "one", true),
+        (4, 2, false, "quorum", true),
+        (3, 1, false, "quorum", true),
+        (3, 2, true, "quorum", true),
+    ] {
         let node = FakeNode::responding(move |request| match request.line() {
-            "GET /cluster" => {
-                let cluster = serde_json::json!({"members": vec![0; members]});
-                response(200, "", cluster.to_string().as_bytes())
+            "GET /cluster/ring" => {
+                let moving = is_moving.then(|| json!({}));
+                let ring = json!({"members": vec![0; members], "rf": copies, "moving": moving});
+                response(200, "", ring.to_string().as_bytes())
             }
             _ => response(200, "A3-Strict: false\r\n", b"anas"),
         });

@@ -25,14 +25,22 @@ Show what each node did:
 
 const SLOPPY_READ_WARNING: &str =
     "a3: this read is not strict and may be stale (see: a3 explain strict)";
-/// On three nodes, even a sloppy quorum overlaps that of every write.
 const FALLBACK_NOTE: &str =
     "a3: a fallback stood in for a replica, so this read is not strict (see: a3 explain strict)";
 
-/// The part of `GET /cluster` that gives its size.
+/// The parts of `GET /cluster/ring` that decide whether a sloppy read can be stale.
 #[derive(Deserialize)]
-struct Members {
+struct RingShape {
     members: Vec<IgnoredAny>,
+    rf: u8,
+    moving: Option<IgnoredAny>,
+}
+
+impl RingShape {
+    /// Whether any two quorums share a node, even if they rely on fallbacks.
+    fn quorums_always_overlap(&self) -> bool {
+        self.members.len() == 3 && self.rf >= 2 && self.moving.is_none()
+    }
 }
 
 /// Print the value of a key, byte for byte.
@@ -97,8 +105,9 @@ impl Get {
             return SLOPPY_READ_WARNING;
         }
 
-        match block_on(fetch(&Client::new(), &self.request.target.host, "/cluster")) {
-            Ok(Members { members }) if members.len() == 3 => FALLBACK_NOTE,
+        let host = &self.request.target.host;
+        match block_on(fetch::<RingShape>(&Client::new(), host, "/cluster/ring")) {
+            Ok(ring) if ring.quorums_always_overlap() => FALLBACK_NOTE,
             _ => SLOPPY_READ_WARNING,
         }
     }
