@@ -280,7 +280,7 @@ fn format_problem(status: u16, problem: &ProblemBody) -> String {
     }
     for parameter in &problem.parameters {
         // If only one parameter is invalid, the headline already includes the reason.
-        if !problem.detail.ends_with(&parameter.reason) {
+        if !problem.detail.contains(&parameter.reason) {
             text.push_str(&format!("\n  {}: {}", parameter.name, parameter.reason));
         }
     }

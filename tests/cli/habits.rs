@@ -162,6 +162,7 @@ fn import_says_what_is_missing_and_how_to_go_on() {
 
     for (file, code, wanted) in [
         ("id,name,email\n7,Ada,a@b\n", 1, "--key-column id "),
+        ("id,name", 1, "--key-column id "),
         (r#"{"city":"Fes"}"#, 1, "jq -c 'to_entries[]' FILE | a3 import"),
         (etcd, 1, "the file is incomplete: etcd returned only some of its keys"),
         (",key,value\nAda,a,1\n", 0, "the unnamed first column is ignored"),
@@ -171,7 +172,7 @@ fn import_says_what_is_missing_and_how_to_go_on() {
         std::fs::write(terminal.dir.path().join("file"), file).unwrap();
         let (found, stdout, stderr) = terminal.run("a3 import file");
         assert_eq!(found, code, "{file}: {found}, {stderr}");
-        assert!((stdout + &stderr).contains(wanted), "{file}: {found}, {stderr}");
+        assert_eq!((stdout + &stderr).matches(wanted).count(), 1, "{file}: {found}, {stderr}");
     }
 }
 
