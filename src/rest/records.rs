@@ -146,8 +146,9 @@ pub struct RecordBody<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub expires_at_ms: Option<u64>,
-    /// False if the quorum relied on a fallback. On three nodes, reads at `quorum` still see every
-    /// acknowledged write, and writes keep their order. Otherwise, the result may be stale.
+    /// False if the quorum relied on a fallback, so the result may be stale. On three nodes with
+    /// two or three copies, however, a read at `quorum` sees every write acknowledged at `quorum`,
+    /// and such writes keep their order.
     pub strict: bool,
     /// The home replicas of the key.
     pub replicas: Vec<NodeName>,

@@ -161,9 +161,10 @@ const VIEW_PARAMETER: ParameterKind<()> = ParameterKind::new(
                 ("A3-Version" = String, description = "The version."),
                 (
                     "A3-Strict" = bool,
-                    description = "False if the quorum relied on a fallback. On three nodes, reads \
-                        at `quorum` still see every acknowledged write, and writes keep their \
-                        order. Otherwise, the result may be stale."
+                    description = "False if the quorum relied on a fallback, so the result may be \
+                        stale. On three nodes with two or three copies, however, a read at \
+                        `quorum` sees every write acknowledged at `quorum`, and such writes keep \
+                        their order."
                 ),
                 ("Last-Modified" = String, description = "The time when the value was written."),
                 (
@@ -217,9 +218,10 @@ pub(super) async fn get(State(api): Api, request: Request) -> Result<Response, P
                 ("A3-Version" = String, description = "The version."),
                 (
                     "A3-Strict" = bool,
-                    description = "False if the quorum relied on a fallback. On three nodes, reads \
-                        at `quorum` still see every acknowledged write, and writes keep their \
-                        order. Otherwise, the result may be stale."
+                    description = "False if the quorum relied on a fallback, so the result may be \
+                        stale. On three nodes with two or three copies, however, a read at \
+                        `quorum` sees every write acknowledged at `quorum`, and such writes keep \
+                        their order."
                 ),
                 ("Content-Length" = u64, description = "The length of the value in bytes."),
                 ("Last-Modified" = String, description = "The time when the value was written."),
