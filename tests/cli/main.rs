@@ -274,6 +274,17 @@ fn commands_exit_with_69_if_the_node_hangs() {
 }
 
 #[test]
+fn put_says_if_only_a_fallback_has_the_value() {
+    let receipt = r#"{"message":"stored","version":"v1","acked":[],"hinted":{"n2":"n3"}}"#;
+    let node = FakeNode::start(&[("PUT /kv/k", 200, receipt)]);
+
+    let (_, stdout, stderr) = node.run(&["put", "k", "v"]);
+
+    let expected = "stored version v1 on no home replica, hint stored on n3 for n2\n";
+    assert_eq!(stdout, expected, "{stderr}");
+}
+
+#[test]
 fn put_and_get_preserve_every_byte() {
     let node = fake_store("c", true);
     let all_bytes: Vec<u8> = (0..=255).collect();

@@ -173,6 +173,7 @@ fn summary(ReceiptBody { message, version, acked, hinted, .. }: &ReceiptBody) ->
     } else {
         format!(", hint stored on {}", hinted.join(", "))
     };
+    let replicas = if acked.is_empty() { "no home replica".to_owned() } else { acked.join(", ") };
 
-    format!("{message} version {version} on {}{hint_note}", acked.join(", "))
+    format!("{message} version {version} on {replicas}{hint_note}")
 }
