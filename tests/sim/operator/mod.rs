@@ -130,14 +130,15 @@ async fn converge(
     };
 
     // A delayed message from before a restart can reveal a rollback at any time. The node then
-    // exits, and a second attempt is needed to restart it.
+    // exits, and a second attempt is needed to restart it, even if the first one succeeded.
     let exited_after_rollback = |machine: &Machine| {
         machine.node().is_none() && world.operator.has_rolled_back(machine.disk.instance())
     };
-    match attempt().await {
-        Err(_) if world.member_machines().into_iter().any(exited_after_rollback) => attempt().await,
-        result => result,
+    let result = attempt().await;
+    if world.member_machines().into_iter().any(exited_after_rollback) {
+        return attempt().await;
     }
+    result
 }
 
 async fn send(world: &World, key: &Key, action: Action) {
