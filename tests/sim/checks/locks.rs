@@ -2,8 +2,8 @@
 //! and must be free a few seconds afterward. Nodes may only reject writes for skew while some clock
 //! is wrong.
 //!
-//! Times are virtual times. A `ttl` counts from the moment when the request was sent, as the
-//! documentation tells clients.
+//! Times are virtual times. A `ttl` starts at some moment between the request and its response, so
+//! the documentation tells clients to count from the request.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -53,17 +53,18 @@ fn check_expiry_time(
     faults: &[ClockFault],
 ) -> Verdict {
     let Some((version, ttl)) = lock_of(holder) else { return Ok(()) };
-    let expires_at = holder.sent_at + ttl;
+    let earliest_expiry = holder.sent_at + ttl;
+    let latest_expiry = holder.received_at + ttl;
     let is_later =
         |a: &&Attempt| a.sent_at > holder.received_at && a.request.key == holder.request.key;
 
     for later in attempts.iter().filter(is_later) {
         let is_overdue = || {
-            later.sent_at > expires_at + LATE_EXPIRY_MAX
+            later.sent_at > latest_expiry + LATE_EXPIRY_MAX
                 && !has_fault_during(faults, holder.sent_at, later.received_at)
         };
         let is_premature = || {
-            later.received_at + EARLY_EXPIRY_MAX < expires_at
+            later.received_at + EARLY_EXPIRY_MAX < earliest_expiry
                 && !lacked_correct_majority(
                     faults,
                     world.machines.len(),
