@@ -27,6 +27,9 @@ pub(crate) const SKEW_MAX: Duration = Duration::from_secs(300);
 /// The amounts by which a clock may jump.
 const STEPS_MS: [i64; 4] = [90_000, 90_000, 3_600_000, 10 * 365 * 24 * 3_600_000];
 const TTLS_MS: [u64; 3] = [800, 2_000, 5_000];
+/// The longest time between two faults. `checks::locks` can only find a lock that expires late if
+/// the clocks stay correct for at least nine seconds.
+const CALM_MS_MAX: u64 = 14_000;
 /// Identifies the lock clients in the history.
 const CLIENTS: Range<usize> = 60..63;
 
@@ -144,7 +147,7 @@ async fn inject_faults(world: Arc<World>, deadline: Instant) {
     correct(&world, clocks, 0);
 
     while Instant::now() < deadline {
-        pause().await;
+        sleep_capped(random.between(300, CALM_MS_MAX), deadline).await;
         let count = world.machines.len();
         let minority_max = (count - 1) / 2;
         let index = random.below(count as u64) as usize;
