@@ -230,13 +230,6 @@ pub fn binary_path() -> io::Result<std::path::PathBuf> {
     }
 }
 
-// Former names, kept for compatibility.
-#[doc(hidden)]
-pub use {
-    binary_path as own_binary, host_name as machine_name, notify_service_manager as tell_manager,
-    raise_open_file_limit as open_files_max,
-};
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -48,7 +48,3 @@ pub fn derived_value(config: &Config, setting: &Setting) -> Option<String> {
 pub struct ConfigError {
     pub problems: Vec<String>,
 }
-
-// Former names, kept for compatibility.
-#[doc(hidden)]
-pub use {RawSetting as StatedSetting, derived_value as derived};

@@ -342,15 +342,3 @@ settings! {
         "Log format. If set to auto, the node writes text when logging to a terminal and one JSON \
          object per line otherwise.";
 }
-
-// Former names, kept for compatibility.
-#[doc(hidden)]
-impl SettingKind {
-    pub fn expected(self) -> String {
-        self.describe_values()
-    }
-}
-
-// Former names, kept for compatibility.
-#[doc(hidden)]
-pub use find_setting as setting;

@@ -314,7 +314,3 @@ fn cors_layer(origins: &[String]) -> Option<CorsLayer> {
         .max_age(Duration::from_secs(600));
     Some(layer)
 }
-
-// Former names, kept for compatibility.
-#[doc(hidden)]
-pub use {ProblemKind as About, TFSTATE_BYTES_MAX as STATE_BYTES_MAX};

@@ -122,17 +122,6 @@ pub trait DevPanel: fmt::Debug + Send + Sync {
     fn take_pending_drop(&self) -> BoxFuture<'_, bool>;
 
     fn recorder(&self) -> Option<&Recorder>;
-
-    // Former names, kept for compatibility.
-    #[doc(hidden)]
-    fn ask(&self, request: Bytes) -> BoxFuture<'static, Result<Value, DevPanelError>> {
-        self.forward_request(request)
-    }
-
-    #[doc(hidden)]
-    fn take_drop(&self) -> BoxFuture<'_, bool> {
-        self.take_pending_drop()
-    }
 }
 
 /// Why a request to `a3 dev` failed.

@@ -14,7 +14,6 @@
 
 pub mod access;
 pub mod clock;
-mod former_names;
 pub mod kv;
 pub mod listing;
 mod member_states;

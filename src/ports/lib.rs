@@ -16,7 +16,6 @@
 mod backup;
 mod change_log;
 mod commit_observer;
-mod former_names;
 pub mod log;
 pub mod metrics;
 mod peers;
@@ -75,7 +74,3 @@ pub trait Entropy: Send + Sync {
 pub trait Spawn: Send + Sync {
     fn spawn(&self, task: BoxFuture<'static, ()>);
 }
-
-// Former names, kept for compatibility.
-#[doc(hidden)]
-pub use ValuePool as ReadValues;

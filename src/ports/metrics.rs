@@ -137,13 +137,6 @@ pub fn remove_departed_nodes(text: &str, is_member: impl Fn(&str) -> bool) -> St
     text.split_inclusive('\n').filter(|line| !is_departed(line)).collect()
 }
 
-// Former names, kept for compatibility.
-#[doc(hidden)]
-pub use {
-    HISTOGRAM_BUCKETS as BUCKETS, RUNTIME_LABEL_VALUES as AT_RUNTIME,
-    remove_departed_nodes as without_departed,
-};
-
 #[cfg(test)]
 mod tests {
     use super::*;

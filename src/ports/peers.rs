@@ -105,12 +105,6 @@ pub trait Peers: Send + Sync {
     /// attempted yet.
     fn is_connected(&self, to: NodeNum) -> bool;
 
-    // No longer called. It is kept for the programs that implement it.
-    #[doc(hidden)]
-    fn large_reply_progress_at(&self, _from: NodeNum) -> Option<Instant> {
-        None
-    }
-
     /// Returns the addresses that a seed's name last resolved to, or else the seed itself. Each
     /// call starts a new DNS lookup.
     fn addresses_of(&self, seed: &str) -> Vec<String> {
@@ -147,10 +141,4 @@ pub trait PeerHandler: Send + Sync {
         from: Header,
         request: PeerRequest,
     ) -> BoxFuture<'static, Result<PeerReply, PeerError>>;
-
-    // Former names, kept for compatibility.
-    #[doc(hidden)]
-    fn hear_clock(&self, from: &Header, sent_at: Instant) {
-        self.record_peer_clock(from, sent_at)
-    }
 }

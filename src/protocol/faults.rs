@@ -247,17 +247,6 @@ impl<N: fmt::Display> fmt::Display for FaultDescription<N> {
     }
 }
 
-// Former names, kept for compatibility.
-#[doc(hidden)]
-pub use {DISCONNECT_TIMEOUT as DISCONNECTED_AFTER, FaultDescription as FaultName};
-
-#[doc(hidden)]
-impl NetworkFaults<NodeNum> {
-    pub fn follow(&mut self, faults: &FaultSet, now: Duration) {
-        self.set_faults(faults, now)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

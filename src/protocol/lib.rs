@@ -21,7 +21,6 @@
 pub mod access;
 pub mod fallback;
 pub mod faults;
-mod former_names;
 pub mod listing;
 pub mod peers;
 pub mod quorum;

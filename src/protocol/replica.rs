@@ -90,13 +90,6 @@ pub fn excessive_skew_ms(timestamp: Hlc, wall_ms: u64, skew_max_ms: u64) -> Opti
     (ahead > skew_max_ms).then_some(ahead)
 }
 
-// Former names, kept for compatibility.
-#[doc(hidden)]
-pub use {
-    HintDecision as HintRule, decide_hint as hint, decide_write as write,
-    excessive_skew_ms as too_far_ahead,
-};
-
 #[cfg(test)]
 mod tests {
     use a3_types::{Content, Key, WriterId};

@@ -405,9 +405,3 @@ impl From<NodeState> for OwnState {
         }
     }
 }
-
-// Former names, kept for compatibility.
-#[doc(hidden)]
-pub use {
-    DegradationBody as SicknessBody, PurgeBlockerBody as WaitingBody, RingChangeBody as MovingBody,
-};

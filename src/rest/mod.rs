@@ -92,10 +92,6 @@ pub fn key_bytes(text: &str, base64: Option<&str>) -> Vec<u8> {
     exact.unwrap_or_else(|| text.as_bytes().to_vec())
 }
 
-// Former names, kept for compatibility.
-#[doc(hidden)]
-pub use {encode_key as key_texts, node_names as names};
-
 #[cfg(test)]
 mod tests {
     use super::cluster::ClusterBody;

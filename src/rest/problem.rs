@@ -235,10 +235,4 @@ impl SomeKeys {
         self.keys.extend(other.keys);
         self.keys.truncate(Self::SAMPLE_SIZE_MAX);
     }
-
-    // Former name, kept for compatibility.
-    #[doc(hidden)]
-    pub fn names(&self) -> String {
-        self.format_sample()
-    }
 }

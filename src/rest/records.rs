@@ -411,7 +411,3 @@ impl ExportEndBody {
         self.covered.unwrap_or(self.strict)
     }
 }
-
-// Former names, kept for compatibility.
-#[doc(hidden)]
-pub use MERGE_PATCH_CONTENT_TYPE as MERGE_PATCH;

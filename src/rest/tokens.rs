@@ -77,7 +77,3 @@ struct MissingMemberBody {
 }
 
 }
-
-// Former names, kept for compatibility.
-#[doc(hidden)]
-pub use TOKENS_PER_RESTORE_MAX as RESTORED_MAX;

@@ -110,12 +110,6 @@ impl MemberTls {
         self.allows_plaintext
     }
 
-    /// The name that earlier releases exported.
-    #[doc(hidden)]
-    pub fn allows_plain(&self) -> bool {
-        self.allows_plaintext()
-    }
-
     /// Accepts a connection from a member, and returns the stream and the member's instance ID.
     ///
     /// # Errors

@@ -16,7 +16,6 @@
 //! all data. If a machine is compromised, the CA must be rotated.
 
 mod ca;
-mod former_names;
 mod member;
 mod own_certificate;
 mod rest;
@@ -89,10 +88,3 @@ pub fn crypto_provider() -> CryptoProvider {
 fn node_crypto_provider() -> CryptoProvider {
     CryptoProvider { kx_groups: vec![X25519, SECP256R1], ..crypto_provider() }
 }
-
-// Former names, kept for compatibility.
-#[doc(hidden)]
-pub use {
-    CLUSTER_TLS_HOSTNAME as CLUSTER_NAME, OperatorCertificate as OwnCertificate,
-    client_config_from_pem as client_trusting, crypto_provider as provider,
-};

@@ -72,12 +72,6 @@ impl TokenSigner {
     pub fn find_token_offset(text: &str) -> Option<usize> {
         text.find(JWT_HEADER)
     }
-
-    /// The name that earlier releases exported.
-    #[doc(hidden)]
-    pub fn find_in(text: &str) -> Option<usize> {
-        Self::find_token_offset(text)
-    }
 }
 
 fn decode_claims(claims: &str) -> Option<AccessToken> {

@@ -68,12 +68,6 @@ impl ServeError {
             _ => false,
         }
     }
-
-    /// The name that earlier releases exported.
-    #[doc(hidden)]
-    pub fn is_configuration(&self) -> bool {
-        self.is_configuration_error()
-    }
 }
 
 #[cfg(test)]

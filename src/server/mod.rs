@@ -346,13 +346,3 @@ async fn listen(service: &'static str, address: SocketAddr) -> Result<TcpListene
         source,
     })
 }
-
-// Former names, kept for compatibility.
-#[doc(hidden)]
-pub use ShutdownReason as Ended;
-
-#[doc(hidden)]
-impl ShutdownReason {
-    #[expect(non_upper_case_globals, reason = "stands in for a renamed variant")]
-    pub const StartAgain: Self = Self::Restart;
-}

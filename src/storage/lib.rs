@@ -35,7 +35,6 @@ mod checkpoint;
 mod database;
 mod disk_space;
 mod engine;
-mod former_names;
 mod index;
 mod metrics;
 mod pool;
@@ -73,10 +72,3 @@ pub use store::SqliteStore;
 /// Every metric that this crate records, grouped by the module that defines it.
 pub const METRIC_TABLES: &[&[Metric]] =
     &[metrics::METRICS, backup::create::METRICS, startup::data_dir::METRICS];
-
-// Former names, kept for compatibility.
-#[doc(hidden)]
-pub use {
-    ExportSummary as Exported, RestoreSummary as Restored, read_identity as identity_of,
-    to_mutation as mutation_of,
-};

@@ -13,7 +13,6 @@
 mod analysis;
 mod drawing;
 mod event;
-mod former_names;
 mod observation;
 pub mod recording;
 mod story;

@@ -8,7 +8,6 @@
 mod access;
 mod backup;
 mod condition;
-mod former_names;
 mod id;
 mod identity;
 mod key;
@@ -67,11 +66,3 @@ pub use version::{Ballot, Hlc, HybridClock, Version, VersionParseError};
 pub use write::merge::{MergePatch, MergePatchError};
 pub use write::update::{Addition, Update, UpdateError, read_counter};
 pub use write::{Edit, NewContent, Ttl};
-
-// Former names, kept for compatibility.
-#[doc(hidden)]
-pub use {
-    AccessTokenId as AccessId, BackupMetadata as BackupAbout, Degradation as Sickness,
-    FeatureLevel as Features, PeerRoundTrip as PeerDistance, StorageHealth as Vitals,
-    SyncStatus as Agreement, WriterId as Writer,
-};

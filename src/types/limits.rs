@@ -108,17 +108,6 @@ pub const CHANGES_PAGE_BYTES_MAX: usize = 64 * 1024;
 /// Longest time that a replica may wait before it replies to `Changes`, in milliseconds.
 pub const CHANGES_WAIT_MS_MAX: u32 = 10_000;
 
-// Former names, kept for compatibility.
-#[doc(hidden)]
-pub use {
-    ACCESS_LIST_ENTRIES_MAX as ACCESS_LIST_MAX,
-    ACCESS_TOKEN_NAME_BYTES_MAX as ACCESS_NAME_BYTES_MAX,
-    CHANGES_PAGE_BYTES_MAX as CHANGES_BYTES_MAX, CHANGES_PER_PAGE_MAX as CHANGES_PAGE_MAX,
-    DIFFERING_KEYS_BYTES_MAX as NAMES_BYTES_MAX, DIFFERING_KEYS_MAX as NAMES_MAX,
-    FETCH_RANGE_ENTRIES_MAX as EXCHANGE_ENTRIES_MAX, RECENT_RESULTS_MAX as LAST_RESULTS,
-    RESULT_RETENTION_MS as RESULTS_KEPT_MS, RESULTS_PER_PAGE_MAX as RESULTS_PAGE_MAX,
-};
-
 #[cfg(test)]
 mod tests {
     use super::*;

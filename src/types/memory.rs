@@ -85,7 +85,3 @@ impl MemoryPlan {
         }
     }
 }
-
-// Former names, kept for compatibility.
-#[doc(hidden)]
-pub use MEMORY_TO_VALUE_RATIO_MIN as MEMORY_PER_VALUE;

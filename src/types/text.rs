@@ -58,10 +58,6 @@ pub fn json_escaped_len(byte: u8) -> usize {
     }
 }
 
-// Former names, kept for compatibility.
-#[doc(hidden)]
-pub use {as_text_if_compact as as_text, json_escaped_len as json_cost, pluralize as counted};
-
 #[cfg(test)]
 mod tests {
     use super::*;

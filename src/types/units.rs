@@ -90,12 +90,6 @@ fn split_number(text: &str) -> Option<(u64, &str)> {
     Some((number.parse().ok()?, unit.trim_start()))
 }
 
-// Former names, kept for compatibility.
-#[doc(hidden)]
-pub use {
-    format_bytes as show_bytes, format_duration as show_duration, human_bytes as about_bytes,
-};
-
 #[cfg(test)]
 mod tests {
     use super::*;

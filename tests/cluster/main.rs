@@ -4,8 +4,6 @@
 
 mod backup;
 mod conditions;
-#[path = "../released/former_names.rs"]
-mod former_names;
 mod healing;
 mod load;
 mod nodes;

@@ -304,7 +304,3 @@ impl AccessTokens {
         if has_unsaved { Err(error) } else { Ok(()) }
     }
 }
-
-// Former names, kept for compatibility.
-#[doc(hidden)]
-pub use Acknowledgements as Informed;

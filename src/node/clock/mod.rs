@@ -401,9 +401,5 @@ impl NodeClock {
     }
 }
 
-// Former names, kept for compatibility.
-#[doc(hidden)]
-pub use ClockReading as Reading;
-
 #[cfg(test)]
 mod tests;

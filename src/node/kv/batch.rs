@@ -187,10 +187,6 @@ fn group_by_key(operations: Vec<BatchOperation>) -> Vec<Vec<(usize, BatchOperati
     groups
 }
 
-// Former names, kept for compatibility.
-#[doc(hidden)]
-pub use {BatchError as NotExecuted, CONCURRENT_KEYS as KEYS_AT_ONCE};
-
 #[cfg(test)]
 mod tests {
     use a3_types::NewContent;

@@ -181,7 +181,3 @@ async fn run_repair(
         OperationState::Failed(failures.join("; "))
     }
 }
-
-// Former names, kept for compatibility.
-#[doc(hidden)]
-pub use CONCURRENT_REPAIRS_MAX as REPAIRS_MAX;

@@ -81,7 +81,3 @@ pub struct MemberProbe {
     /// Why the condition is unknown, or why the member is considered lost or rebuilding.
     pub reason: Option<String>,
 }
-
-// Former names, kept for compatibility.
-#[doc(hidden)]
-pub use MemberProbe as FoundMember;

@@ -114,10 +114,3 @@ pub fn child_of(span: &Span, trace: Option<Arc<Trace>>) -> Option<Arc<Trace>> {
 pub fn child_of(_: &Span, trace: Option<Arc<Trace>>) -> Option<Arc<Trace>> {
     trace
 }
-
-// Former names, kept for compatibility.
-#[doc(hidden)]
-pub use {
-    child_of as within, is_logging_enabled as wanted, with_recorder as recorded,
-    with_trace as carried,
-};

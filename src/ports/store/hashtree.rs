@@ -81,15 +81,4 @@ pub trait HashTreeStore: Send + Sync {
     /// were looked up. Damaged and missing records are left out. Waits until there is memory for a
     /// huge value.
     fn records(&self, keys: Vec<(Slot, Key)>) -> StoreFuture<RecordPage>;
-
-    // Former names, kept for compatibility.
-    #[doc(hidden)]
-    fn recount(&self, slot: Slot) {
-        self.recompute_hashes(slot)
-    }
-
-    #[doc(hidden)]
-    fn set_aside(&self, what: &str) {
-        self.quarantine_database(what)
-    }
 }

@@ -52,10 +52,4 @@ pub trait HintStore: Send + Sync {
 
     /// Returns the totals for each target in node order, without reading the disk.
     fn hint_totals(&self) -> Vec<(NodeNum, HintTotals)>;
-
-    // Former names, kept for compatibility.
-    #[doc(hidden)]
-    fn forget_hints(&self, delivered: Vec<(NodeNum, Slot, Key, Version)>) -> StoreFuture<()> {
-        self.delete_delivered_hints(delivered)
-    }
 }

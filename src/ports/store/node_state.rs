@@ -78,25 +78,4 @@ pub trait NodeStateStore: Send + Sync {
     /// Lowers the stored upper bound on this node's timestamps to `last`, the final timestamp that
     /// this process has issued.
     fn shrink_clock_reservation(&self, last: Hlc) -> StoreFuture<()>;
-
-    // Former names, kept for compatibility.
-    #[doc(hidden)]
-    fn mark(&self) -> u64 {
-        self.disk_mark()
-    }
-
-    #[doc(hidden)]
-    fn save_proposal(&self, topology: Arc<Topology>) -> StoreFuture<()> {
-        self.save_bootstrap_proposal(topology)
-    }
-
-    #[doc(hidden)]
-    fn release_clock(&self, last: Hlc) -> StoreFuture<()> {
-        self.shrink_clock_reservation(last)
-    }
-
-    #[doc(hidden)]
-    fn proposal(&self) -> StoreFuture<Option<Topology>> {
-        self.bootstrap_proposal()
-    }
 }

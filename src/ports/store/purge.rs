@@ -39,10 +39,4 @@ pub trait PurgeStore: Send + Sync {
         drops: Vec<DropRequest>,
         age: RegisterRetention,
     ) -> StoreFuture<DropResult>;
-
-    // Former names, kept for compatibility.
-    #[doc(hidden)]
-    fn greatest_tombstone(&self, slot: Slot, up_to: Hlc) -> StoreFuture<Version> {
-        self.max_tombstone_version(slot, up_to)
-    }
 }

@@ -82,15 +82,4 @@ pub trait RecordStore: Send + Sync {
 
     /// Resolves with the reason when the store has permanently stopped writing.
     fn wait_for_failure(&self) -> BoxFuture<'static, StoreError>;
-
-    // Former names, kept for compatibility.
-    #[doc(hidden)]
-    fn failed(&self) -> BoxFuture<'static, StoreError> {
-        self.wait_for_failure()
-    }
-
-    #[doc(hidden)]
-    fn expire_due(&self, now: Hlc, limit: usize) -> StoreFuture<Vec<(Key, Record)>> {
-        self.expire_values(now, limit)
-    }
 }

@@ -61,10 +61,4 @@ pub trait TransferStore: Send + Sync {
     /// too. An interrupted call can be retried. Always syncs to disk, and returns the number of
     /// deleted rows.
     fn drop_slots(&self, slots: SlotSet) -> StoreFuture<u64>;
-
-    // Former names, kept for compatibility.
-    #[doc(hidden)]
-    fn drop_covered(&self, floor: Floor, keys: Vec<(Token, Key)>) -> StoreFuture<u64> {
-        self.drop_records_below_floor(floor, keys)
-    }
 }

@@ -37,10 +37,6 @@ fn count_members(topology: &Topology, counts: impl Fn(&InstanceId) -> bool) -> [
     })
 }
 
-// Former names, kept for compatibility.
-#[doc(hidden)]
-pub use ListCompletenessByInstance as Replies;
-
 #[cfg(test)]
 mod tests {
     use a3_types::NodeNum;

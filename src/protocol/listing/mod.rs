@@ -72,13 +72,6 @@ pub fn common_prefix<'a>(prefix: &[u8], delimiter: &[u8], key: &'a Key) -> Optio
     key.as_bytes().get(..prefix.len() + offset + delimiter.len())
 }
 
-// Former names, kept for compatibility.
-#[doc(hidden)]
-pub use {
-    ListingMachine as ListingFold, common_prefix as common, position_after as behind,
-    scan_rows as tell_all,
-};
-
 #[cfg(test)]
 mod position_tests {
     use super::tests::key;

@@ -112,10 +112,6 @@ fn is_slow(peer: &PeerLatency, all: &[PeerLatency]) -> bool {
     peer.ms > baseline_ms.saturating_mul(3).saturating_add(100)
 }
 
-// Former names, kept for compatibility.
-#[doc(hidden)]
-pub use {Measurements as Measures, PeerLatency as PeerMeasure};
-
 #[cfg(test)]
 mod tests {
     use super::*;

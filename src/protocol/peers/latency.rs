@@ -80,10 +80,6 @@ impl LatencyWindow {
     }
 }
 
-// Former names, kept for compatibility.
-#[doc(hidden)]
-pub use {BUCKET_COUNT as BUCKETS, bucket_index as bucket};
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -241,10 +241,6 @@ fn clock_offset_ms(wall_ms: u64, now_ms: u64) -> i64 {
     wall_ms.min(WALL_MS_CEILING) as i64 - now_ms.min(WALL_MS_CEILING) as i64
 }
 
-// Former names, kept for compatibility.
-#[doc(hidden)]
-pub use {MedianClock as MiddleClock, MedianTime as MiddleTime};
-
 #[cfg(test)]
 mod tests {
     use super::*;

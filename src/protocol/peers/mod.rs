@@ -11,7 +11,3 @@ pub mod reached;
 pub mod round_trip;
 pub mod service;
 pub mod timeline;
-
-// Former names, kept for compatibility.
-#[doc(hidden)]
-pub use {health_view as picture, median_clock as middle_clock};

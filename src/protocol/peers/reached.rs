@@ -28,10 +28,6 @@ pub fn missing_connections(
     }
 }
 
-// Former names, kept for compatibility.
-#[doc(hidden)]
-pub use missing_connections as awaited;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -172,13 +172,6 @@ fn blocking_members(ring: &Ring, ability: impl Fn(NodeNum) -> ServiceLevel) -> B
     blockers
 }
 
-// Former names, kept for compatibility.
-#[doc(hidden)]
-pub use {
-    ServiceLevel as Ability, can_serve_conditional_writes as takes_conditions,
-    can_serve_writes as takes_writes,
-};
-
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;

@@ -33,10 +33,6 @@ impl ClockHistory {
     }
 }
 
-// Former names, kept for compatibility.
-#[doc(hidden)]
-pub use ClockHistory as Timeline;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -28,13 +28,6 @@ use a3_types::NodeNum;
 
 pub type ReachabilityFn<'a> = &'a dyn Fn(NodeNum) -> Reachability;
 
-// Former names, kept for compatibility.
-#[doc(hidden)]
-pub use {
-    ImportMachine as ImportFold, ImportOptions as ImportTerms, ReachabilityFn as ReachabilityOf,
-    ReadMachine as ReadFold, WriteMachine as WriteFold,
-};
-
 #[cfg(test)]
 pub(super) mod testing {
     //! Short names for nodes, placements and replies, shared by the tests of all state machines.

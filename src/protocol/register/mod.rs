@@ -38,7 +38,3 @@ mod testing;
 pub use acceptor::{accept, prepare};
 pub use proposer::{ProposerMachine, ProposerStep};
 pub use results::look_up_results;
-
-// Former names, kept for compatibility.
-#[doc(hidden)]
-pub use {ProposerMachine as ProposerFold, look_up_results as found_results};

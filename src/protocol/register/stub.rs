@@ -66,10 +66,6 @@ fn to_stub(key: &Key, record: &Record) -> Record {
     Record::new(key, record.version, record.written, content)
 }
 
-// Former names, kept for compatibility.
-#[doc(hidden)]
-pub use {replace_if_redundant as under_row, restore_value as fill};
-
 #[cfg(test)]
 mod tests {
     use super::*;

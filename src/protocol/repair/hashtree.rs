@@ -79,17 +79,6 @@ pub trait SlotSums {
     /// Returns the hashes of the slot's 256 leaves in order, or `None` while they are being
     /// recomputed.
     fn leaf_hashes(&self, slot: Slot) -> Option<Vec<HashSum>>;
-
-    // Former names, kept for compatibility.
-    #[doc(hidden)]
-    fn leaves(&self, slot: Slot) -> Option<Vec<HashSum>> {
-        self.leaf_hashes(slot)
-    }
-
-    #[doc(hidden)]
-    fn slot(&self, slot: Slot) -> Option<HashSum> {
-        self.slot_hash(slot)
-    }
 }
 
 /// Returns the digests of each span's sixteen children in order, including only the records in
@@ -249,13 +238,6 @@ pub fn split_into_batches<'a>(
     }
     batches
 }
-
-// Former names, kept for compatibility.
-#[doc(hidden)]
-pub use {
-    WRITE_IN_FLIGHT_MS as IN_FLIGHT_MS, child_digests as digests, differing_spans as differing,
-    group_by_slot as by_slot, shared_slots as shared, split_into_batches as lots,
-};
 
 #[cfg(test)]
 mod tests {

@@ -100,13 +100,6 @@ impl ReportedFloors {
     }
 }
 
-// Former names, kept for compatibility.
-#[doc(hidden)]
-pub use {
-    MissedFloors as Missed, has_missed_purge as has_missed,
-    is_established_replica as is_settled_replica,
-};
-
 #[cfg(test)]
 mod tests {
     use a3_types::Floor;

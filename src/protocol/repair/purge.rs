@@ -224,15 +224,6 @@ pub fn tombstone_drop_cutoff(before: &Floor, grace_cutoff: Hlc) -> Hlc {
     before.written.min(grace_cutoff)
 }
 
-// Former names, kept for compatibility.
-#[doc(hidden)]
-pub use {
-    RegisterRetention as RegisterAge, ReplicatedFloors as CompleteFloors,
-    UNSETTLED_KEYS_PER_SLOT_MAX as UNSETTLED_MAX, check_tombstone_droppable as may_drop,
-    has_unfinished_write as is_unsettled, is_purge_owner as owns_floor,
-    may_drop_orphan_register as may_drop_orphan, tombstone_drop_cutoff as drop_up_to,
-};
-
 #[cfg(test)]
 mod tests {
     use a3_types::{

@@ -197,14 +197,6 @@ pub fn sole_replica_slots(ring: &Ring, me: NodeNum) -> Vec<Slot> {
     Slot::all().filter(is_only_copy).collect()
 }
 
-// Former names, kept for compatibility.
-#[doc(hidden)]
-pub use {
-    DiskMarkTracker as Marks, ReceivedMarks as MarksHeard, RollbackEvidence as RolledBack,
-    can_restore_from_peers as can_be_renewed, choose_renewal as renewal,
-    sole_replica_slots as only_copies,
-};
-
 #[cfg(test)]
 mod tests {
     use uuid::Uuid;

@@ -526,10 +526,3 @@ pub fn check_may_serve(
         }
     }
 }
-
-// Former names, kept for compatibility.
-#[doc(hidden)]
-pub use {
-    BootstrapMachine as BootstrapFold, check_may_accept as may_accept,
-    check_may_serve as may_serve, format_nodes as list,
-};

@@ -308,10 +308,6 @@ pub(super) fn is_change_step(topology: &Topology, proposal: &Topology) -> bool {
     }
 }
 
-// Former names, kept for compatibility.
-#[doc(hidden)]
-pub use begin_dead_member_removal as begin_without;
-
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;

@@ -213,13 +213,6 @@ impl VoteRound {
     }
 }
 
-// Former names, kept for compatibility.
-#[doc(hidden)]
-pub use {
-    members_with_invalidated_acks as discounted_acks, with_data_loss as with_loss,
-    with_replacement as replaced,
-};
-
 #[cfg(test)]
 mod tests {
     use a3_types::{ClusterId, Hlc};

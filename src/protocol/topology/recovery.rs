@@ -229,13 +229,6 @@ pub fn recovered_topology(
     next
 }
 
-// Former names, kept for compatibility.
-#[doc(hidden)]
-pub use {
-    MemberConditions as Conditions, assess_losses as losses, happened_between as is_between,
-    is_needed_if_members_lost as is_needed_without, recovered_topology as recovered,
-};
-
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

@@ -187,10 +187,6 @@ fn has_colocated_copies(topology: &Topology, slot: Slot) -> bool {
         .any(|m| !seen.insert(ZoneKey::for_member(m)))
 }
 
-// Former names, kept for compatibility.
-#[doc(hidden)]
-pub use SlotDistribution as Spread;
-
 #[cfg(test)]
 mod tests {
     use a3_types::ClusterId;

@@ -61,7 +61,3 @@ pub fn initial_topology(nodes: u16, rf: u8) -> Topology {
         (1..=nodes).map(|n| Announcement { rf, ..newcomer(n, n.into()) }).collect();
     first_topology(&founders, ClusterId(Uuid::from_u128(9)))
 }
-
-// Former names, kept for compatibility.
-#[doc(hidden)]
-pub use initial_topology as founded;

@@ -469,10 +469,3 @@ fn starts_change_after(topology: &Topology, epoch: Epoch) -> bool {
         topology.moving.as_ref().is_some_and(|moving| moving.since == topology.epoch);
     starts_change && topology.epoch.0 == epoch.0 + 1
 }
-
-// Former names, kept for compatibility.
-#[doc(hidden)]
-pub use {
-    REPORTED_KEYS_BYTES_MAX as REPORTED_BYTES_MAX, WRITE_IN_FLIGHT_MS as IN_FLIGHT_MS,
-    WatchMachine as WatchFold,
-};

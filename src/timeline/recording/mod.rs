@@ -34,7 +34,3 @@ fn now() -> Moment {
 fn spawn(work: impl FnOnce() + Send + 'static) -> std::io::Result<()> {
     std::thread::Builder::new().name("a3-timeline".into()).spawn(work).map(drop)
 }
-
-// Former names, kept for compatibility.
-#[doc(hidden)]
-pub use {RecordingHandler as RecordedHandler, RecordingPeers as RecordedPeers};

@@ -111,7 +111,3 @@ impl Coordinator {
         self.parts.peers.send(to, ReplicaCall { epoch, request, deadline, kind, trace }, reply_to);
     }
 }
-
-// Former names, kept for compatibility.
-#[doc(hidden)]
-pub use SkipReason as LeftOut;

@@ -306,10 +306,3 @@ metrics::table! {
         "Import lines processed by this node, by result. Malformed lines are not counted.",
         result: &RESULT_NAMES;
 }
-
-// Former names, kept for compatibility.
-#[doc(hidden)]
-pub use {
-    BUFFERED_BYTES_MAX as BYTES_HELD_MAX, LINE_TIMEOUT as PATIENCE, SkipReason as LeftOut,
-    WriteMode as NewWrites,
-};

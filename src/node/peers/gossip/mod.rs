@@ -489,7 +489,3 @@ impl Gossip {
         count(Liveness::Alive) + count(Liveness::Suspect) == 0
     }
 }
-
-// Former names, kept for compatibility.
-#[doc(hidden)]
-pub use BuildOwnInfoFn as OwnInfo;

@@ -308,7 +308,3 @@ impl TopologyConsensus {
         self.parts.call_member(node, request, CALL_TIMEOUT).await
     }
 }
-
-// Former names, kept for compatibility.
-#[doc(hidden)]
-pub use DEAD_MEMBER_TIMEOUT as DOWN_FOR;

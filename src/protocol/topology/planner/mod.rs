@@ -253,7 +253,3 @@ impl Layout {
         true
     }
 }
-
-// Former names, kept for compatibility.
-#[doc(hidden)]
-pub use fair_slot_counts as shares;
