@@ -96,6 +96,7 @@ pub struct Node {
     conditional: Arc<ConditionalWrites>,
     replica: Arc<Replica>,
     consensus: Arc<TopologyConsensus>,
+    handoff: Arc<Handoff>,
     slot_transfer: Arc<SlotTransfer>,
     rollback: Arc<RollbackDetector>,
     change_driver: Arc<ChangeDriver>,
@@ -132,7 +133,8 @@ impl Node {
         let replica = Replica::new(&parts);
         let anti_entropy = AntiEntropy::new(&parts);
         let consensus = TopologyConsensus::new(&parts);
-        let slot_transfer = SlotTransfer::new(&parts, &consensus, {
+        let handoff = Handoff::new(&parts);
+        let slot_transfer = SlotTransfer::new(&parts, &consensus, &handoff, {
             let replica = Arc::clone(&replica);
             move || replica.drain_older_epochs()
         });
@@ -152,6 +154,7 @@ impl Node {
             conditional,
             replica,
             consensus,
+            handoff,
             slot_transfer,
             self_report,
             anti_entropy,
@@ -172,7 +175,7 @@ impl Node {
         let NodeParts { spawn, store, clock, .. } = &self.parts;
         spawn.spawn(Box::pin(Arc::clone(clock).maintain_reservation(Arc::clone(store))));
 
-        spawn.spawn(Box::pin(Handoff::new(&self.parts).run()));
+        spawn.spawn(Box::pin(Arc::clone(&self.handoff).run()));
         spawn.spawn(Box::pin(Arc::clone(&self.rollback).update_identity_loop()));
         spawn.spawn(Box::pin(Arc::clone(&self.rollback).report_loop()));
         self.anti_entropy.start();

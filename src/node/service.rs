@@ -136,9 +136,10 @@ impl Node {
     pub async fn fetch_omitted_value(
         &self,
         page: &mut KeyPage,
+        level: Level,
         deadline: Instant,
     ) -> Result<(), Failure> {
-        self.lister.fetch_omitted_value(page, deadline).await
+        self.lister.fetch_omitted_value(page, level, deadline).await
     }
 
     /// Starts a watch; see [`Watches::start_watch`].

@@ -137,6 +137,7 @@ fn parse_export_request(
         limit: LISTING_ITEMS_MAX,
         values: true,
         partial,
+        level: a3_types::Level::Quorum,
     };
     Ok((request, format, is_part))
 }

@@ -192,6 +192,7 @@ fn parse_list_request(
         },
         values: params.values.unwrap_or_default(),
         partial: params.partial.unwrap_or_default(),
+        level: a3_types::Level::Quorum,
     };
     Ok((request, params.timeout))
 }
@@ -202,7 +203,7 @@ pub(in crate::http) fn encode_cursor(position: &[u8]) -> String {
 
 /// Returns a `Link` header that points to the next page.
 fn next_page_link(request: &ListRequest, cursor: &str) -> Option<HeaderValue> {
-    let ListRequest { prefix, delimiter, from: _, limit, values, partial } = request;
+    let ListRequest { prefix, delimiter, from: _, limit, values, partial, level: _ } = request;
 
     let mut query = String::new();
     for (name, bytes) in [("prefix", prefix), ("delimiter", delimiter)] {

@@ -47,7 +47,8 @@ impl PageReader {
         if self.request.values {
             let deadline =
                 deadline.max(Instant::now() + self.timeout.duration + transfer_time(memory.bytes));
-            let result = Box::pin(node.fetch_omitted_value(&mut page, deadline)).await;
+            let result =
+                Box::pin(node.fetch_omitted_value(&mut page, self.request.level, deadline)).await;
             result.map_err(|error| failure::failure_problem(FailedOperation::Read, error, None))?;
         }
         Ok((page, memory))

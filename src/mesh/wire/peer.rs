@@ -95,6 +95,7 @@ message!(proto::CatchUpReply {
     keys,
     bytes,
     hints,
+    hint_targets,
     stuck if stuck.len() <= STUCK_REASON_BYTES_MAX,
     ..Default::default()
 } = CatchUpStatus);

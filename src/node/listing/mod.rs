@@ -19,8 +19,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use a3_ports::{Destination, PeerError, PeerReply, PeerRequest};
-use a3_protocol::listing::{Coverage, ListingMachine, ListingState, ScanToSend};
 pub use a3_protocol::listing::{KeyPage, ListRequest, ListedKey};
+use a3_protocol::listing::{ListingMachine, ListingState, ScanToSend};
 use a3_types::{Epoch, Key, Level, NodeNum, RecordInfo, Refusal, ReplyError, SlotSet};
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
@@ -114,7 +114,7 @@ impl Lister {
         }
     }
 
-    /// Returns one page, read at `quorum`. A key with a huge value ends the page and is listed
+    /// Returns one page. A key with a huge value ends the page and is listed
     /// without the value, so that the caller can reserve memory before
     /// [`Self::fetch_omitted_value`] reads it.
     ///
@@ -139,6 +139,7 @@ impl Lister {
     pub async fn fetch_omitted_value(
         &self,
         page: &mut KeyPage,
+        level: Level,
         deadline: Instant,
     ) -> Result<(), Failure> {
         let Some(ListedKey { key, .. }) = page.items.pop_if(|item| item.is_huge_value_omitted())
@@ -146,13 +147,13 @@ impl Lister {
             return Ok(());
         };
 
-        let read = |deadline| self.read_at_quorum(&key, deadline);
+        let read = |deadline| self.read_key(&key, level, deadline);
         let is_damaged = |(_, reason): &(_, _)| *reason == ReplyError::Refused(Refusal::Damaged);
         let outline =
             match self.coordinator.backpressure.read(read, deadline.into(), || deadline).await {
                 Ok(found) => {
-                    page.strict &= found.strict;
-                    page.covered &= self.coverage_of(&key, &found) >= Coverage::Covered;
+                    page.strict &= has_majority(&found, level);
+                    page.covered &= page.strict || level != Level::One;
                     match found.record {
                         Some(record) if found.live => Some(RecordInfo::from_record(&record, true)),
                         // The key was deleted or has expired since it was listed.
@@ -185,6 +186,7 @@ impl Lister {
 
         let ring = self.parts.routing.ring().ok_or_else(|| failure(FailureKind::NotReady))?;
         let mut epoch = ring.epoch();
+        let level = request.level;
         let mut machine = ListingMachine::new(
             request,
             self.parts.health.view(),
@@ -212,7 +214,7 @@ impl Lister {
                     return Err(listing_failure(&machine, FailureKind::Unavailable));
                 }
                 ListingState::Unsure(key) => {
-                    to_send = machine.on_read(self.read(key, deadline).await);
+                    to_send = machine.on_read(self.read(key, level, deadline).await);
                     continue;
                 }
                 ListingState::Waiting => {}
@@ -281,39 +283,35 @@ impl Lister {
         }
     }
 
-    /// Reads a key at `quorum`, because a scan omitted its record or found it corrupt. The read
-    /// also repairs a corrupt copy.
+    /// Reads a key, because a scan omitted its record or found it corrupt. At `quorum`, the read also
+    /// repairs a corrupt copy. Returns the record, and whether the read was strict.
     async fn read(
         &self,
         key: Key,
+        level: Level,
         deadline: Deadline,
-    ) -> Result<(Option<RecordInfo>, Coverage), ()> {
-        let found = self.read_at_quorum(&key, deadline).await.map_err(|_| ())?;
-        let coverage = self.coverage_of(&key, &found);
-        Ok((found.record.map(|record| RecordInfo::from_record(&record, true)), coverage))
+    ) -> Result<(Option<RecordInfo>, bool), ()> {
+        let found = self.read_key(&key, level, deadline).await.map_err(|_| ())?;
+        let is_strict = has_majority(&found, level);
+        Ok((found.record.map(|record| RecordInfo::from_record(&record, true)), is_strict))
     }
 
-    async fn read_at_quorum(&self, key: &Key, deadline: Deadline) -> Result<ReadResult, Failure> {
+    async fn read_key(
+        &self,
+        key: &Key,
+        level: Level,
+        deadline: Deadline,
+    ) -> Result<ReadResult, Failure> {
         let purpose = ReadPurpose::Value;
-        let get = Get { key: key.clone(), level: Level::Quorum, deadline: deadline.at, purpose };
+        let get = Get { key: key.clone(), level, deadline: deadline.at, purpose };
         self.coordinator.read(get, deadline).await
     }
+}
 
-    fn coverage_of(&self, key: &Key, found: &ReadResult) -> Coverage {
-        if found.strict {
-            return Coverage::Strict;
-        }
-
-        let has_replied = |node| found.copies.iter().any(|(replica, _)| *replica == node);
-        match self.parts.routing.ring() {
-            Some(ring)
-                if ring.placement(ring.token(key).slot()).overlaps_every_majority(has_replied) =>
-            {
-                Coverage::Covered
-            }
-            _ => Coverage::Partial,
-        }
-    }
+/// Whether a majority of the home replicas answered a read. At `one`, `strict` says only that no
+/// fallback did.
+fn has_majority(found: &ReadResult, level: Level) -> bool {
+    found.strict && (level != Level::One || found.replicas.len() == 1)
 }
 
 /// Returns the keys that were resolved by the deadline, or a failure if there was no progress.

@@ -106,11 +106,7 @@ impl Node {
         // Distinguish what each member can do eventually from what it can do within the request
         // timeout, because a slow member may reply too late.
         let limit = |node| {
-            if serves(node) {
-                ServiceLevel::allowed_by_topology(node, &ring)
-            } else {
-                ServiceLevel::Unavailable
-            }
+            if serves(node) { ServiceLevel::StoresHints } else { ServiceLevel::Unavailable }
         };
         let eventual_ability = |node| ServiceLevel::for_node(node, &health_view).min(limit(node));
         let timely_ability =

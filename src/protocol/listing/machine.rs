@@ -6,8 +6,8 @@
 //! more, so the page never has gaps.
 //!
 //! Invariants:
-//! - Keys are in ascending order. Each live key that a majority has when the walk passes it is
-//!   listed once.
+//! - Keys are in ascending order. At `quorum`, each live key that a majority of its group has when
+//!   the walk passes it is listed once.
 //! - A common prefix is listed if the newest copy of one of its keys is live.
 //! - A damaged copy does not count. The key is read at quorum ([`ListingState::Unsure`]), which
 //!   repairs the copy. If the read fails, the key is listed without its record.
@@ -22,11 +22,11 @@
 use std::sync::Arc;
 
 use a3_types::limits::{LISTING_BYTES_MAX, LISTING_ROWS_MAX};
-use a3_types::{Hlc, Key, NodeNum, RecordInfo, ScanPage, ScanRequest, Slot, SlotSet};
+use a3_types::{Hlc, Key, Level, NodeNum, RecordInfo, ScanPage, ScanRequest, Slot, SlotSet};
 use bytes::Bytes;
 
 use super::sources::{ScanFailure, ScanSources};
-use super::{Coverage, common_prefix, position_after, prefix_end};
+use super::{common_prefix, position_after, prefix_end};
 use crate::peers::health_view::ClusterHealthView;
 use crate::quorum::ReachabilityFn;
 use crate::topology::ring::Ring;
@@ -53,6 +53,8 @@ pub struct ListRequest {
     pub values: bool,
     /// Whether to skip unavailable slots instead of failing the listing.
     pub partial: bool,
+    /// Either `quorum` or `one`.
+    pub level: Level,
 }
 
 /// A scan request that the driver must send.
@@ -67,8 +69,8 @@ pub struct ScanToSend {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ListingState {
     Waiting,
-    /// A copy of this key is damaged or may have been omitted. Read the key at quorum, then call
-    /// [`ListingMachine::on_read`].
+    /// A copy of this key is damaged or may have been omitted. Read the key at the listing's level,
+    /// then call [`ListingMachine::on_read`].
     Unsure(Key),
     /// The page is complete.
     Complete,
@@ -98,8 +100,7 @@ pub struct KeyPage {
     pub next: Option<Bytes>,
     /// Whether a majority of the home replicas replied for every listed slot.
     pub strict: bool,
-    /// Whether the page is guaranteed to reflect every write that a majority of the home replicas
-    /// acknowledged.
+    /// Whether the page is guaranteed to reflect every acknowledged write, except those at `one`.
     pub covered: bool,
     /// The unavailable slots. Their keys are not on the page.
     pub missing: SlotSet,
@@ -141,9 +142,9 @@ pub struct ListingMachine {
     has_seen_stale_copy: bool,
     /// How many more quorum reads this page may use to check for deleted keys.
     tombstone_checks_left: usize,
-    /// The weakest completeness guarantee of any single-key read, or of any scan made before a
-    /// topology change. The current scans are tracked separately, in `sources`.
-    coverage: Coverage,
+    /// Whether all single-key reads, and all scans before a topology change, were strict. The current
+    /// scans are tracked separately, in `sources`.
+    was_strict: bool,
     bytes: usize,
 }
 
@@ -161,8 +162,8 @@ impl ListingMachine {
         Self {
             ring,
             now,
+            sources: ScanSources::new(request.level, health_view),
             request,
-            sources: ScanSources::new(health_view),
             position,
             unresolved_key: None,
             items: Vec::new(),
@@ -170,7 +171,7 @@ impl ListingMachine {
             keys_examined: 0,
             has_seen_stale_copy: false,
             tombstone_checks_left: TOMBSTONE_CHECKS_MAX,
-            coverage: Coverage::Strict,
+            was_strict: true,
             bytes: 0,
         }
     }
@@ -190,11 +191,11 @@ impl ListingMachine {
         reachability: ReachabilityFn<'_>,
     ) -> Vec<ScanToSend> {
         if self.has_advanced() {
-            self.coverage = self.coverage.min(self.sources.coverage());
+            self.was_strict &= self.sources.is_strict();
         }
 
         self.ring = ring;
-        self.sources = ScanSources::new(self.sources.health_view());
+        self.sources = ScanSources::new(self.request.level, self.sources.health_view());
         self.unresolved_key = None;
         self.start(reachability)
     }
@@ -273,11 +274,8 @@ impl ListingMachine {
         self.next_requests()
     }
 
-    /// Handles the result of the quorum read that [`ListingState::Unsure`] asked for.
-    pub fn on_read(
-        &mut self,
-        result: Result<(Option<RecordInfo>, Coverage), ()>,
-    ) -> Vec<ScanToSend> {
+    /// Handles the read that [`ListingState::Unsure`] asked for: its record, and whether it was strict.
+    pub fn on_read(&mut self, result: Result<(Option<RecordInfo>, bool), ()>) -> Vec<ScanToSend> {
         let Some(unsure_key) =
             self.unresolved_key.take_if(|unsure_key| unsure_key.is_damaged || result.is_ok())
         else {
@@ -291,13 +289,13 @@ impl ListingMachine {
         }
 
         match result {
-            Ok((mut newest, coverage)) => {
+            Ok((mut newest, is_strict)) => {
                 if !self.request.values
                     && let Some(record) = &mut newest
                 {
                     record.value = None;
                 }
-                self.coverage = self.coverage.min(coverage);
+                self.was_strict &= is_strict;
                 self.list_if_live(unsure_key.key, newest, &unsure_key.sources_that_skipped_prefix);
             }
             Err(()) => self.add_to_page(unsure_key.key, None),
@@ -338,7 +336,7 @@ impl ListingMachine {
 
     /// Returns the page of keys that have been listed so far.
     pub fn into_page(self) -> KeyPage {
-        let coverage = self.coverage.min(self.sources.coverage());
+        let strict = self.was_strict && self.sources.is_strict();
         let is_exhausted = self
             .sources
             .active_sources()
@@ -346,8 +344,8 @@ impl ListingMachine {
         let is_last_page = is_exhausted && !self.is_failed() && self.unresolved_key.is_none();
 
         KeyPage {
-            strict: coverage == Coverage::Strict,
-            covered: coverage >= Coverage::Covered,
+            strict,
+            covered: strict || self.request.level != Level::One,
             missing: if self.request.partial {
                 self.sources.missing_slots()
             } else {
@@ -513,10 +511,16 @@ impl ListingMachine {
         let deleted = self.keys_examined.saturating_sub(self.listed_count());
         let omits_tombstones = deleted >= OMIT_TOMBSTONES_THRESHOLD && !self.has_seen_stale_copy;
 
+        // A home replica that is scanned before the fallback replies would have to be scanned again.
+        let postponed_slots = self.sources.slots_awaiting_fallback();
+
         let request = &self.request;
         let mut scans = Vec::new();
         for (number, source) in self.sources.active_sources_mut() {
-            if source.awaits_reply || !source.entries.is_empty() {
+            if source.awaits_reply
+                || !source.entries.is_empty()
+                || source.is_home_for(postponed_slots)
+            {
                 continue;
             }
             source.omitted_tombstones_max = if omits_tombstones {
@@ -539,7 +543,7 @@ impl ListingMachine {
                 omitted_max: source.omitted_tombstones_max,
             };
             source.awaits_reply = true;
-            scans.push(ScanToSend { number, to: source.node, scan });
+            scans.push(ScanToSend { number, to: source.role.node(), scan });
         }
         scans
     }

@@ -7,8 +7,11 @@
 
 mod machine;
 mod scan_page;
+mod slot_quorum;
 mod sources;
 
+#[cfg(test)]
+mod moving_hint_tests;
 #[cfg(test)]
 mod tests;
 #[cfg(test)]
@@ -17,33 +20,8 @@ mod tombstone_tests;
 pub use machine::{KeyPage, ListRequest, ListedKey, ListingMachine, ListingState, ScanToSend};
 pub use scan_page::{ScanPageBuilder, ScanStep, scan_rows};
 
-use a3_types::{Key, Level, NodeNum};
+use a3_types::Key;
 use bytes::Bytes;
-
-use crate::topology::ring::Placement;
-
-/// How complete a read is guaranteed to be, from weakest to strongest.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Coverage {
-    /// Too few home replicas replied to guarantee that every acknowledged write was seen.
-    Partial,
-    /// Fallbacks completed the quorum, but enough home replicas replied to overlap every majority.
-    Covered,
-    /// A majority of the home replicas replied.
-    Strict,
-}
-
-impl Coverage {
-    pub fn from_replies(placement: &Placement, replied: impl Fn(NodeNum) -> bool) -> Self {
-        if placement.meets(Level::Quorum, &replied) {
-            Self::Strict
-        } else if placement.overlaps_every_majority(replied) {
-            Self::Covered
-        } else {
-            Self::Partial
-        }
-    }
-}
 
 /// Returns the smallest byte string that sorts after `key`.
 pub fn position_after(key: &Key) -> Bytes {

@@ -1,27 +1,27 @@
-//! Chooses the nodes that a listing scans, replaces those that fail, and buffers their entries.
+//! The nodes that a listing scans: replaces those that fail, and buffers their entries.
 //!
 //! Invariants:
-//! - Every available slot is scanned on a majority of each write set. Fallbacks may replace
-//!   unavailable home replicas, but at least one home replica of each set is scanned.
+//! - Every available slot is scanned on enough nodes for the consistency level (`slot_quorum`).
+//! - A home replica's entries count only if they were requested after the last reply of the slot's
+//!   fallback, because a hint may move between the two scans. A node that has both roles, for
+//!   different slots or in different groups, is therefore two sources.
 //! - A source's entries are complete from the walk's position up to `next_position`, except for the
 //!   keys that were skipped after an entry marked `skips`. If such an entry is dropped, all later
 //!   ones are dropped too, and the source is scanned again from there.
 //! - The node that replaces a slow source may be paused. The slow source's late reply is therefore
 //!   kept as a *spare* until the walk moves on, and replaces a source that times out meanwhile.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use a3_types::{Key, Level, NodeNum, ScanEntry, ScanPage, Slot, SlotSet};
 use bytes::Bytes;
-use smallvec::SmallVec;
 
-use super::{Coverage, position_after};
+use super::position_after;
+use super::slot_quorum::{Preferences, Role, SlotQuorum, is_enough, is_strict};
 use crate::peers::health_view::ClusterHealthView;
 use crate::quorum::{Reachability, ReachabilityFn};
-use crate::topology::ring::{Placement, Ring};
-
-type Nodes = SmallVec<[NodeNum; 4]>;
+use crate::topology::ring::Ring;
 
 const NO_REPLY: &str = "no reply yet";
 
@@ -36,7 +36,7 @@ pub(super) enum ScanFailure<'a> {
 /// A node that is being scanned for a set of slots.
 #[derive(Clone, Debug)]
 pub(super) struct ScanSource {
-    pub(super) node: NodeNum,
+    pub(super) role: Role,
     pub(super) slots: SlotSet,
     pub(super) entries: VecDeque<ScanEntry>,
     /// Where the next scan starts, or `None` if the node has returned all of its keys.
@@ -44,6 +44,8 @@ pub(super) struct ScanSource {
     pub(super) awaits_reply: bool,
     /// Whether the current scan has timed out.
     is_overdue: bool,
+    /// Whether a fallback has replied since the current scan was requested.
+    was_asked_too_early: bool,
     /// The slots that other nodes have taken over since the walk last moved.
     replaced_slots: SlotSet,
     /// How many live keys the node should return per common prefix before skipping the rest.
@@ -55,14 +57,15 @@ pub(super) struct ScanSource {
 }
 
 impl ScanSource {
-    fn new(node: NodeNum, slots: SlotSet, from: Bytes) -> Self {
+    fn new(role: Role, slots: SlotSet, from: Bytes) -> Self {
         Self {
-            node,
+            role,
             slots,
             entries: VecDeque::new(),
             next_position: Some(from),
             awaits_reply: false,
             is_overdue: false,
+            was_asked_too_early: false,
             replaced_slots: SlotSet::NONE,
             keys_per_prefix: 1,
             has_omitted_tombstones: false,
@@ -75,6 +78,10 @@ impl ScanSource {
     fn on_page(&mut self, page: ScanPage, ring: &Ring, position: &Bytes) {
         self.awaits_reply = false;
         self.is_overdue = false;
+        if std::mem::take(&mut self.was_asked_too_early) {
+            return;
+        }
+
         self.has_omitted_tombstones |= page.has_omitted;
         self.next_position = page.next.map(|next| next.max(position.clone()));
         self.entries = page
@@ -83,6 +90,22 @@ impl ScanSource {
             .filter(|entry| entry.key.as_bytes() >= &position[..])
             .collect();
         self.drop_unassigned_entries(ring);
+    }
+
+    /// Forgets what the source has returned or is about to return, so that it is scanned again.
+    fn rewind(&mut self, position: &Bytes) {
+        self.entries.clear();
+        self.next_position = Some(position.clone());
+        self.was_asked_too_early = self.awaits_reply;
+    }
+
+    /// Whether this source is a home replica for any of these slots, or may become their spare.
+    pub(super) fn is_home_for(&self, slots: SlotSet) -> bool {
+        !self.role.is_fallback() && self.own_and_replaced_slots().any(|slot| slots.contains(slot))
+    }
+
+    fn own_and_replaced_slots(&self) -> impl Iterator<Item = Slot> {
+        self.slots.iter().chain(self.replaced_slots.iter())
     }
 
     /// Whether this source may have left a tombstone for `key` out of its reply. `key` must be the
@@ -147,34 +170,30 @@ impl ScanSource {
     }
 }
 
-#[derive(Clone, Debug, Default)]
-struct SlotQuorum {
-    nodes: Nodes,
-    /// Nodes whose scan of this slot has failed.
-    failed_nodes: Nodes,
-}
-
 #[derive(Debug)]
 pub(super) struct ScanSources {
+    level: Level,
     health_view: Arc<ClusterHealthView>,
     sources: Vec<ScanSource>,
     /// The late replies of sources that were replaced after a timeout.
     spares: Vec<ScanSource>,
     slot_quorums: Vec<SlotQuorum>,
     missing_slots: SlotSet,
-    coverage: Coverage,
+    /// Whether every slot has been scanned on a majority of its home replicas.
+    is_strict: bool,
     failed_nodes: BTreeMap<NodeNum, String>,
 }
 
 impl ScanSources {
-    pub(super) fn new(health_view: Arc<ClusterHealthView>) -> Self {
+    pub(super) fn new(level: Level, health_view: Arc<ClusterHealthView>) -> Self {
         Self {
+            level,
             health_view,
             sources: Vec::new(),
             spares: Vec::new(),
             slot_quorums: vec![SlotQuorum::default(); Slot::COUNT],
             missing_slots: SlotSet::NONE,
-            coverage: Coverage::Strict,
+            is_strict: true,
             failed_nodes: BTreeMap::new(),
         }
     }
@@ -204,15 +223,15 @@ impl ScanSources {
         self.missing_slots
     }
 
-    pub(super) fn coverage(&self) -> Coverage {
-        self.coverage
+    pub(super) fn is_strict(&self) -> bool {
+        self.is_strict
     }
 
     pub(super) fn failures(&self) -> Vec<(NodeNum, String)> {
         self.failed_nodes.iter().map(|(node, reason)| (*node, reason.clone())).collect()
     }
 
-    /// Chooses enough nodes to form a majority for every slot. Their scans start at `position`.
+    /// Chooses enough nodes for every slot. Their scans start at `position`.
     pub(super) fn assign_all_slots(
         &mut self,
         ring: &Ring,
@@ -225,6 +244,10 @@ impl ScanSources {
 
     /// Buffers a source's reply. For the slots in which it was replaced, the reply becomes a spare.
     pub(super) fn on_page(&mut self, number: usize, page: ScanPage, ring: &Ring, position: &Bytes) {
+        if let Some(fallback) = self.sources.get(number).filter(|source| source.role.is_fallback())
+        {
+            self.rewind_home_replicas(fallback.own_and_replaced_slots().collect(), position);
+        }
         let Some(source) = self.sources.get_mut(number) else { return };
 
         let replaced = std::mem::replace(&mut source.replaced_slots, SlotSet::NONE);
@@ -236,6 +259,24 @@ impl ScanSources {
         }
 
         source.on_page(page, ring, position);
+    }
+
+    /// Scans the home replicas of these slots again, because a fallback has just replied. It may have
+    /// handed them a hint after their scan, and deleted it before its own.
+    fn rewind_home_replicas(&mut self, slots: SlotSet, position: &Bytes) {
+        for source in self.sources.iter_mut().chain(&mut self.spares) {
+            if source.is_home_for(slots) {
+                source.rewind(position);
+            }
+        }
+    }
+
+    /// Returns the slots in which a fallback is being scanned, or is about to be.
+    pub(super) fn slots_awaiting_fallback(&self) -> SlotSet {
+        let is_due = |source: &&ScanSource| {
+            source.role.is_fallback() && source.entries.is_empty() && source.next_position.is_some()
+        };
+        self.active_sources().filter(is_due).flat_map(|source| source.slots.iter()).collect()
     }
 
     /// Moves all sources to the walk's new position.
@@ -256,7 +297,7 @@ impl ScanSources {
         for mut spare in std::mem::take(&mut self.spares) {
             let mut taken_slots = SlotSet::NONE;
             for slot in spare.slots.iter() {
-                if self.take_over_slot(slot, spare.node, ring) {
+                if self.take_over_slot(slot, spare.role, ring) {
                     taken_slots.insert(slot);
                 }
             }
@@ -271,28 +312,33 @@ impl ScanSources {
         }
     }
 
-    /// Puts `node` in the place of an overdue source, unless that weakens the listing's coverage.
+    /// Puts `role` in the place of an overdue source, unless the listing would no longer be strict.
     /// Returns whether it did.
-    fn take_over_slot(&mut self, slot: Slot, node: NodeNum, ring: &Ring) -> bool {
+    fn take_over_slot(&mut self, slot: Slot, role: Role, ring: &Ring) -> bool {
         let placement = ring.placement(slot);
         let quorum = &mut self.slot_quorums[slot.index()];
+        let roles_without = |replaced: Role| {
+            let mut roles = quorum.roles.clone();
+            roles.retain(|other| *other != replaced);
+            roles.push(role);
+            roles
+        };
         let is_replaceable = |source: &&mut ScanSource| {
-            let is_counted = |n| n == node || (n != source.node && quorum.nodes.contains(&n));
+            let roles = roles_without(source.role);
             source.is_overdue
                 && source.slots.contains(slot)
-                && placement.can_read(is_counted)
-                && Coverage::from_replies(placement, is_counted) >= self.coverage
+                && is_enough(placement, self.level, &roles)
+                && (!self.is_strict || is_strict(placement, &roles))
         };
         let Some(overdue) = self.sources.iter_mut().find(is_replaceable) else { return false };
 
         overdue.slots.remove(slot);
         overdue.replaced_slots.insert(slot);
-        self.failed_nodes.insert(overdue.node, NO_REPLY.to_owned());
+        self.failed_nodes.insert(overdue.role.node(), NO_REPLY.to_owned());
 
         // The overdue node remains a candidate, in case the spare's node fails later.
-        quorum.nodes.retain(|n| *n != overdue.node);
-        quorum.nodes.push(node);
-        quorum.failed_nodes.retain(|n| *n != node);
+        quorum.roles = roles_without(overdue.role);
+        quorum.failed_roles.retain(|failed| *failed != role);
         true
     }
 
@@ -307,12 +353,12 @@ impl ScanSources {
         reachability: ReachabilityFn<'_>,
     ) {
         let Some(source) = self.sources.get_mut(number) else { return };
-        let node = source.node;
+        let role = source.role;
         let slots: SlotSet = slots.iter().filter(|slot| source.slots.contains(*slot)).collect();
         for slot in slots.iter() {
             let quorum = &mut self.slot_quorums[slot.index()];
-            quorum.nodes.retain(|n| *n != node);
-            quorum.failed_nodes.push(node);
+            quorum.roles.retain(|other| *other != role);
+            quorum.failed_roles.push(role);
         }
 
         // Look for replacements. If the source has merely timed out, keep it for the slots that no
@@ -321,19 +367,19 @@ impl ScanSources {
         if failure == ScanFailure::Timeout {
             for slot in std::mem::take(&mut unavailable).iter() {
                 let quorum = &mut self.slot_quorums[slot.index()];
-                quorum.failed_nodes.retain(|n| *n != node);
-                quorum.nodes.push(node);
+                quorum.failed_roles.retain(|failed| *failed != role);
+                quorum.roles.push(role);
             }
         }
 
         let unassigned_slots: SlotSet =
-            slots.iter().filter(|s| !self.slot_quorums[s.index()].nodes.contains(&node)).collect();
+            slots.iter().filter(|s| !self.slot_quorums[s.index()].roles.contains(&role)).collect();
         if !unassigned_slots.is_empty() {
             let reason = match failure {
                 ScanFailure::Error(reason) => reason,
                 ScanFailure::Timeout => NO_REPLY,
             };
-            self.failed_nodes.insert(node, reason.to_owned());
+            self.failed_nodes.insert(role.node(), reason.to_owned());
         }
         if let Some(source) = self.sources.get_mut(number) {
             source.unassign_slots(unassigned_slots, ring);
@@ -361,7 +407,7 @@ impl ScanSources {
         }
     }
 
-    /// Adds sources until each slot has a majority. Returns the slots for which that is impossible.
+    /// Adds sources until each slot has enough. Returns the slots for which that is impossible.
     fn assign_sources(
         &mut self,
         slots: SlotSet,
@@ -370,95 +416,40 @@ impl ScanSources {
         reachability: ReachabilityFn<'_>,
     ) -> SlotSet {
         let members = ring.topology().members.iter().map(|member| member.node);
-        let states: BTreeMap<NodeNum, Reachability> =
-            members.map(|node| (node, reachability(node))).collect();
-        let mut nodes_in_use: BTreeSet<NodeNum> =
-            self.active_sources().map(|source| source.node).collect();
-        let mut new_sources: BTreeMap<NodeNum, SlotSet> = BTreeMap::new();
+        let mut preferences = Preferences {
+            level: self.level,
+            health_view: &self.health_view,
+            states: members.map(|node| (node, reachability(node))).collect(),
+            nodes_in_use: self.active_sources().map(|source| source.role.node()).collect(),
+        };
+        let mut new_sources: BTreeMap<Role, SlotSet> = BTreeMap::new();
         let mut unavailable = SlotSet::NONE;
 
         for slot in slots.iter() {
             let placement = ring.placement(slot);
-            let Some(new_nodes) = choose_nodes(
-                placement,
-                &self.slot_quorums[slot.index()],
-                &self.health_view,
-                &states,
-                &nodes_in_use,
-            ) else {
+            let quorum = &mut self.slot_quorums[slot.index()];
+            let Some(new_roles) = quorum.choose_more(placement, &preferences) else {
                 unavailable.insert(slot);
-                for node in placement.home_replicas() {
-                    if states.get(&node).is_none_or(|state| *state == Reachability::Disconnected) {
+                let fallbacks = placement.groups().filter_map(|group| group.fallback);
+                for node in placement.home_replicas().into_iter().chain(fallbacks) {
+                    if preferences.state_of(node) == Reachability::Disconnected {
                         self.failed_nodes.entry(node).or_insert_with(|| "unreachable".to_owned());
                     }
                 }
                 continue;
             };
 
-            for node in new_nodes {
-                self.slot_quorums[slot.index()].nodes.push(node);
-                new_sources.entry(node).or_default().insert(slot);
-                nodes_in_use.insert(node);
+            for role in new_roles {
+                quorum.roles.push(role);
+                new_sources.entry(role).or_default().insert(slot);
+                preferences.nodes_in_use.insert(role.node());
             }
-            let is_counted = |node| self.slot_quorums[slot.index()].nodes.contains(&node);
-            self.coverage = self.coverage.min(Coverage::from_replies(placement, is_counted));
+            self.is_strict &= is_strict(placement, &quorum.roles);
         }
 
-        for (node, slots) in new_sources {
-            self.sources.push(ScanSource::new(node, slots, position.clone()));
+        for (role, slots) in new_sources {
+            self.sources.push(ScanSource::new(role, slots, position.clone()));
         }
         unavailable
     }
-}
-
-/// Returns the additional nodes that a slot needs for a majority, or `None` if too few are left.
-fn choose_nodes(
-    placement: &Placement,
-    quorum: &SlotQuorum,
-    health_view: &ClusterHealthView,
-    states: &BTreeMap<NodeNum, Reachability>,
-    nodes_in_use: &BTreeSet<NodeNum>,
-) -> Option<Nodes> {
-    let state_of = |node: &NodeNum| states.get(node).copied().unwrap_or(Reachability::Disconnected);
-
-    // Prefer nearby home replicas, breaking ties in favor of nodes that are being scanned anyway.
-    // Reachable fallbacks come next, and nodes that are slow or recently timed out come last.
-    let mut homes = placement.home_replicas();
-    homes.sort_by_key(|node| !nodes_in_use.contains(node));
-    health_view.order_for_reads(&mut homes);
-    let (reachable_homes, other_homes): (Nodes, Nodes) =
-        homes.into_iter().partition(|node| state_of(node) == Reachability::Reachable);
-    let fallbacks = |reachable: bool| {
-        placement
-            .fallbacks
-            .iter()
-            .copied()
-            .filter(move |node| (state_of(node) == Reachability::Reachable) == reachable)
-    };
-    let candidates = reachable_homes
-        .iter()
-        .copied()
-        .chain(fallbacks(true))
-        .chain(other_homes)
-        .chain(fallbacks(false));
-
-    let is_met = |nodes: &Nodes| placement.can_read(|node| nodes.contains(&node));
-    let mut nodes = quorum.nodes.clone();
-    let initial_count = nodes.len();
-    for node in candidates {
-        if state_of(&node) == Reachability::Disconnected || quorum.failed_nodes.contains(&node) {
-            continue;
-        }
-
-        // Accept a sloppy quorum only after running out of reachable home replicas.
-        let is_strict = placement.meets(Level::Quorum, |node| nodes.contains(&node));
-        if is_strict || (!reachable_homes.contains(&node) && is_met(&nodes)) {
-            break;
-        }
-        if !nodes.contains(&node) {
-            nodes.push(node);
-        }
-    }
-
-    is_met(&nodes).then(|| nodes[initial_count..].iter().copied().collect())
 }

@@ -184,7 +184,7 @@ impl World {
                 ListingState::Complete => return Ok(machine.into_page()),
                 ListingState::Failed => return Err(machine.missing_slots().iter().collect()),
                 ListingState::Unsure(key) => {
-                    machine.on_read(Ok((self.truth.get(&key).cloned(), Coverage::Strict)))
+                    machine.on_read(Ok((self.truth.get(&key).cloned(), true)))
                 }
                 ListingState::Waiting => {
                     assert!(!in_flight.is_empty(), "the listing waits, but no scan is in progress");

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use a3_types::{Degradation, Level, NodeNum, Slot};
 
 use super::health_view::ClusterHealthView;
-use crate::topology::ring::{Placement, Ring, WriteSet};
-use crate::topology::slot_sources::SlotSources;
+use crate::topology::ring::{Placement, Ring};
+use crate::topology::slot_sources::{SlotSources, stand_in_for_dead_replica};
 
 /// What a member is able to do. Each variant includes the ones before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -31,16 +31,6 @@ impl ServiceLevel {
         }
     }
 
-    /// Returns what a member may do given its role in the topology. For example, a joining or
-    /// leaving member may not store hints.
-    pub fn allowed_by_topology(node: NodeNum, ring: &Ring) -> Self {
-        if ring.topology().joining_or_leaving_member() == Some(node) {
-            Self::ServesWrites
-        } else {
-            Self::StoresHints
-        }
-    }
-
     /// Like [`Self::for_node`], but treats a slow member as down, since it may not respond in time.
     pub fn for_node_unless_slow(node: NodeNum, health_view: &ClusterHealthView) -> Self {
         if health_view.has_degradation(node, Degradation::Slow) {
@@ -53,14 +43,10 @@ impl ServiceLevel {
 
 /// Whether a plain write can reach a quorum, using hints if necessary.
 pub fn can_serve_writes(placement: &Placement, ability: impl Fn(NodeNum) -> ServiceLevel) -> bool {
-    let takes_hints = |node: &NodeNum| ability(*node) == ServiceLevel::StoresHints;
-    let fallbacks = |set: &WriteSet| placement.fallbacks_of(set).filter(takes_hints).count();
-    placement.can_read(|node| ability(node) >= ServiceLevel::ServesReads)
-        && placement.meets_with(
-            Level::Quorum,
-            |node| ability(node) >= ServiceLevel::ServesWrites,
-            fallbacks,
-        )
+    placement.has_quorum(
+        |home| ability(home) >= ServiceLevel::ServesWrites,
+        |fallback| ability(fallback) == ServiceLevel::StoresHints,
+    )
 }
 
 /// Whether a conditional write can reach a majority of the home replicas.
@@ -129,14 +115,12 @@ impl ChangeCost {
         during: &Ring,
         ability: impl Fn(NodeNum) -> ServiceLevel,
     ) -> Self {
-        let ability_during =
-            |node| ability(node).min(ServiceLevel::allowed_by_topology(node, during));
         let loses_service = |slot: &Slot| {
             let old = before.placement(*slot);
             let new = during.placement(*slot);
-            (can_serve_writes(old, &ability) && !can_serve_writes(new, ability_during))
+            (can_serve_writes(old, &ability) && !can_serve_writes(new, &ability))
                 || (can_serve_conditional_writes(old, &ability)
-                    && !can_serve_conditional_writes(new, ability_during))
+                    && !can_serve_conditional_writes(new, &ability))
         };
 
         Self {
@@ -147,7 +131,7 @@ impl ChangeCost {
 }
 
 /// Returns the members that are down but needed by the pending change, either as future replicas of
-/// a moving slot or as sources for its transfer.
+/// a slot whose group changes or as sources for its transfer.
 fn blocking_members(ring: &Ring, ability: impl Fn(NodeNum) -> ServiceLevel) -> BTreeSet<NodeNum> {
     let topology = ring.topology();
     let members = topology.members.iter().map(|member| member.node);
@@ -156,15 +140,19 @@ fn blocking_members(ring: &Ring, ability: impl Fn(NodeNum) -> ServiceLevel) -> B
     let dead_leaver = topology.leaving_member().filter(|node| down.contains(node));
 
     let mut blockers = BTreeSet::new();
-    for slot in topology.moving_slots() {
+    for slot in ring.slots_with_new_group() {
         let placement = ring.placement(slot);
         let lacks_sources = topology.home_replicas(slot).iter().any(|node| {
             !SlotSources::for_catch_up(placement, *node).is_satisfied(&up, dead_leaver)
         });
+        let fallback = dead_leaver.and_then(|dead| stand_in_for_dead_replica(placement, dead));
 
         for &node in &down {
             let is_source = placement.was_home(node) && Some(node) != dead_leaver;
-            if placement.remains_home(node) || (lacks_sources && is_source) {
+            if placement.remains_home(node)
+                || (lacks_sources && is_source)
+                || fallback == Some(node)
+            {
                 blockers.insert(node);
             }
         }

@@ -6,6 +6,8 @@
 use a3_types::{Hlc, NodeNum, ReplicaResult, ReplyError};
 use smallvec::SmallVec;
 
+use crate::topology::group::Group;
+
 /// A hint that was sent in place of a home replica's copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct WriteHint {
@@ -91,22 +93,21 @@ impl WriteHints {
         self.possibly_stored().filter(|hint| !hint.is_stored).map(|hint| hint.holder)
     }
 
-    /// Counts the extra copies that hints contribute to a write set. Each disk counts at most once,
-    /// and a hint does not count if its target has the record itself.
+    /// Counts the extra copies that the `stand_ins` of a group contribute to it. Each disk counts at
+    /// most once, and a hint does not count if its target has the record itself.
     pub(super) fn count_holders(
         &self,
-        set: &[NodeNum],
+        group: Group<'_>,
+        stand_ins: impl Iterator<Item = NodeNum>,
         counts: impl Fn(&WriteHint) -> bool,
         has_copy: impl Fn(NodeNum) -> bool,
     ) -> usize {
-        let mut disks: SmallVec<[NodeNum; 4]> = SmallVec::new();
-        for hint in self.sent_hints.iter().filter(|hint| set.contains(&hint.target) && counts(hint))
-        {
-            let is_holder_counted = set.contains(&hint.holder) && has_copy(hint.holder);
-            if !has_copy(hint.target) && !is_holder_counted && !disks.contains(&hint.holder) {
-                disks.push(hint.holder);
-            }
-        }
-        disks.len()
+        let is_extra_copy = |hint: &WriteHint| {
+            group.homes.contains(&hint.target) && counts(hint) && !has_copy(hint.target)
+        };
+        let holds_extra_copy = |node: &NodeNum| {
+            self.sent_hints.iter().any(|hint| hint.holder == *node && is_extra_copy(hint))
+        };
+        stand_ins.filter(holds_extra_copy).count()
     }
 }

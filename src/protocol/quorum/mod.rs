@@ -3,12 +3,12 @@
 //! The drivers in `a3_node::kv::coordinator` pass each event to a state machine: a reply
 //! (`on_reply`, `on_write_reply`, `on_hint_reply`), a peer's timeout (`on_replica_timeout`) or the
 //! deadline. The state machine returns the requests to send next. It uses no clock and no
-//! randomness. It counts replies for each write set ([`Replies`]), and a slot that moves has two
-//! of them.
+//! randomness. It counts the replies ([`Replies`]) of the slot's group, or of both its old and
+//! its new group during a topology change.
 //!
 //! The design follows the get and put state machines of Riak KV. Fallbacks and hints follow
-//! DeCandia et al., "Dynamo" (SOSP 2007). Unlike Dynamo, each receipt lists the copies that were
-//! counted.
+//! DeCandia et al., "Dynamo" (SOSP 2007). Unlike Dynamo, only one fixed fallback counts toward a
+//! quorum ([`crate::topology::group`]), and each receipt lists the copies that were counted.
 
 mod hints;
 mod import;
@@ -51,12 +51,24 @@ pub(super) mod testing {
         numbers.iter().copied().map(NodeNum).collect()
     }
 
+    /// Returns a placement in which the first fallback completes each write set of even size.
     pub(crate) fn placement(write_sets: &[&[u16]], fallbacks: &[u16]) -> Arc<Placement> {
-        let write_sets = write_sets
-            .iter()
-            .map(|set| set.iter().copied().map(NodeNum).collect())
-            .collect::<SmallVec<_>>();
-        Arc::new(Placement { write_sets, fallbacks: nodes(fallbacks), ..Placement::default() })
+        let fallback_of = |set: &[u16]| fallbacks.first().filter(|_| set.len().is_multiple_of(2));
+        let groups: Vec<_> =
+            write_sets.iter().map(|set| (*set, fallback_of(set).copied())).collect();
+        Arc::new(Placement { fallbacks: nodes(fallbacks), ..with_groups(&groups) })
+    }
+
+    /// Returns a placement with these groups, each given as its home replicas and its fallback.
+    pub(crate) fn with_groups(groups: &[(&[u16], Option<u16>)]) -> Placement {
+        let mut write_sets: SmallVec<_> = groups.iter().map(|(set, _)| nodes(set).into()).collect();
+        write_sets.dedup();
+        Placement {
+            write_sets,
+            previous_group_fallback: groups[0].1.map(n),
+            group_fallback: groups[groups.len() - 1].1.map(n),
+            ..Placement::default()
+        }
     }
 
     pub(crate) fn all_up(_: NodeNum) -> Reachability {

@@ -9,7 +9,8 @@ use a3_types::{Level, NodeNum, PeerError, Refusal, ReplicaResult, ReplyError};
 use smallvec::SmallVec;
 
 use super::{Reachability, ReachabilityFn};
-use crate::topology::ring::{Placement, WriteSet};
+use crate::topology::group::Group;
+use crate::topology::ring::Placement;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Reply<T> {
@@ -156,10 +157,6 @@ impl<T> Replies<T> {
         }
     }
 
-    pub(super) fn retain(&mut self, keep: impl Fn(NodeNum, &Reply<T>) -> bool) {
-        self.by_node.retain(|(node, reply)| keep(*node, reply));
-    }
-
     pub(super) fn get(&self, node: NodeNum) -> Option<&Reply<T>> {
         self.by_node.iter().find(|(n, _)| *n == node).map(|(_, reply)| reply)
     }
@@ -222,15 +219,31 @@ impl<T> Replies<T> {
         self.meets_with(level, counts, |_| 0)
     }
 
-    /// Like [`Self::meets_level`], but also counts the `fallbacks` that stand in for each write
-    /// set.
+    /// Like [`Self::meets_level`], but also counts the `fallbacks` that stand in for each group's
+    /// home replicas.
     pub(super) fn meets_with(
         &self,
         level: Level,
         counts: impl Fn(&Reply<T>) -> bool,
-        fallbacks: impl Fn(&WriteSet) -> usize,
+        fallbacks: impl Fn(Group<'_>) -> usize,
     ) -> bool {
         self.placement.meets_with(level, |node| self.get(node).is_some_and(&counts), fallbacks)
+    }
+
+    /// Whether the replies that satisfy `counts` are too few for the level in this group.
+    pub(super) fn falls_short(
+        &self,
+        group: Group<'_>,
+        level: Level,
+        counts: impl Fn(&Reply<T>) -> bool,
+    ) -> bool {
+        group.shortfall(level, |node| self.get(node).is_some_and(&counts)) > 0
+    }
+
+    /// Returns the group's home replicas that a fallback may stand in for.
+    pub(super) fn missing_homes(&self, group: Group<'_>) -> SmallVec<[NodeNum; 4]> {
+        let is_missing = |node: &NodeNum| self.get(*node).is_some_and(Reply::needs_fallback);
+        group.homes.iter().copied().filter(is_missing).collect()
     }
 
     pub fn received(&self) -> impl Iterator<Item = (NodeNum, &T)> {

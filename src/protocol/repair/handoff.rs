@@ -23,14 +23,14 @@ use std::collections::BTreeMap;
 
 use a3_types::{Level, NodeNum, Slot};
 
-use crate::topology::ring::Ring;
+use crate::topology::ring::{Placement, Ring};
 
 /// How a hint can currently be delivered, from worst to best.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum HintRoute {
     #[default]
     Blocked,
-    /// Write the record to a majority of every write set instead of to the target.
+    /// Write the record to the home replicas of every write set (see [`is_rerouted`]).
     Rerouted,
     /// Send the record to the target.
     Direct,
@@ -55,8 +55,21 @@ pub fn route(
     // Otherwise the hint waits, unless the target has lost the slot or this node is leaving. A
     // majority of the home replicas then takes the record instead.
     let leaving = ring.topology().leaving_member() == Some(me);
-    let may_reroute = (leaving || !is_home) && placement.meets(Level::Quorum, can_reach);
+    let may_reroute = (leaving || !is_home) && is_rerouted(placement, target, can_reach);
     if may_reroute { HintRoute::Rerouted } else { HintRoute::Blocked }
+}
+
+/// Whether a rerouted hint may be deleted once these home replicas have its record. Each write set
+/// needs it either on the hint's target or on a majority, so that every quorum still finds it.
+pub fn is_rerouted(
+    placement: &Placement,
+    target: NodeNum,
+    has_record: impl Fn(NodeNum) -> bool,
+) -> bool {
+    placement.groups().all(|group| {
+        let is_delivered = group.homes.contains(&target) && has_record(target);
+        is_delivered || group.shortfall(Level::Quorum, &has_record) == 0
+    })
 }
 
 const BACKOFF_MIN_MS: u64 = 100;

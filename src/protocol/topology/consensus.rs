@@ -78,26 +78,6 @@ pub fn replaced_members(older: &Topology, newer: &Topology) -> Vec<NodeNum> {
         .collect()
 }
 
-/// Returns the members whose earlier acknowledgements of writes to `slot` no longer count after a
-/// topology change. These are the members that were removed or replaced, or that are fetching the
-/// slot from scratch. If more than one change has taken place, all members are returned.
-pub fn members_with_invalidated_acks(
-    older: &Topology,
-    newer: &Topology,
-    slot: Slot,
-) -> Vec<NodeNum> {
-    if newer.epoch.0 > older.epoch.0 + 2 {
-        return newer.members.iter().map(|m| m.node).collect();
-    }
-
-    let mut members = replaced_members(older, newer);
-    let has_new_change = newer.moving.as_ref().is_some_and(|moving| moving.since > older.epoch);
-    if has_new_change && let Some(previous) = newer.previous_replicas(slot) {
-        members.extend(newer.home_replicas(slot).iter().filter(|node| !previous.contains(node)));
-    }
-    members
-}
-
 /// Whether the proposal is a valid direct successor of the current topology.
 fn is_next_epoch(topology: &Topology, proposal: &Topology) -> bool {
     proposal.check().is_ok()

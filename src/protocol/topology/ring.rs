@@ -8,7 +8,8 @@
 //! The *preference list* of a slot consists of its home replicas, followed by the other members in
 //! the order in which a walk around the ring meets them. These are the *fallbacks*, which store
 //! hints while a home replica is down. Because each slot starts the walk at a different place, the
-//! load of a failed node is spread over the others.
+//! load of a failed node is spread over the others. At most one fallback counts toward a quorum,
+//! and it comes first (see [`super::group`]).
 //!
 //! ```
 //! # use a3_protocol::topology::{bootstrap::first_topology, ring::Ring};
@@ -40,13 +41,17 @@
 //! assert!(placement.meets(Level::Quorum, |node| node != homes[0]));
 //! ```
 //!
-//! While a slot moves, it has two *write sets*: its old home replicas and its new ones. A request
-//! needs a quorum in both, so that reads and writes overlap throughout the change.
+//! While a slot moves, it has two *write sets*: its old home replicas and its new ones. Each has a
+//! group of its own, and so does a slot that only gets another fallback. A request needs a quorum in
+//! both groups, so that reads and writes overlap throughout the change.
 
 use std::sync::Arc;
 
 use a3_types::{Epoch, Key, Level, NodeNum, Slot, Token, TokenSeed, Topology, majority};
 use smallvec::SmallVec;
+
+use super::change;
+use super::group::{Group, choose_fallback};
 
 /// A topology, with the placement of every slot.
 #[derive(Debug)]
@@ -59,25 +64,23 @@ pub struct Ring {
 impl Ring {
     /// Computes every preference list once, so that a request needs only a hash and a lookup.
     pub fn new(topology: Arc<Topology>) -> Self {
-        // A joining member cannot be a fallback, because an aborted join would lose its hints.
-        let can_be_fallback = |node: &NodeNum| Some(*node) != topology.joining_member();
-        let members = topology.members.iter().map(|m| m.node);
-        let mut nearest: Vec<NodeNum> = members.filter(can_be_fallback).collect();
+        // A pending change ends in one of these topologies, so its groups must be exactly theirs.
+        let before = change::abort(&topology);
+        let after = change::complete(&topology);
+        let previous_fallbacks = group_fallbacks(before.as_ref().unwrap_or(&topology));
+        let next_fallbacks = group_fallbacks(after.as_ref().unwrap_or(&topology));
 
-        // Walk the ring backwards, so that `nearest` always begins with the owners of the following
-        // slots. The ring wraps around, so the first lap only initializes that order.
-        for slot in Slot::all().rev() {
-            move_to_front(&mut nearest, topology.home_replicas(slot));
-        }
-
-        // Walk the ring a second time, and build each slot's preference list from the current
-        // order.
         let mut placements = Vec::with_capacity(Slot::COUNT);
-        for slot in Slot::all().rev() {
-            placements.push(Arc::new(compute_placement(&topology, slot, &nearest)));
-            move_to_front(&mut nearest, topology.home_replicas(slot));
+        for (slot, nearest) in Slot::all().zip(members_in_ring_order(&topology)) {
+            let mut placement = Placement {
+                write_sets: write_sets(&topology, slot),
+                group_fallback: next_fallbacks[slot.index()],
+                previous_group_fallback: previous_fallbacks[slot.index()],
+                ..Placement::default()
+            };
+            placement.add_fallbacks(&topology, nearest);
+            placements.push(Arc::new(placement));
         }
-        placements.reverse();
 
         Self { seed: TokenSeed::for_cluster(topology.cluster_id), placements, topology }
     }
@@ -99,6 +102,30 @@ impl Ring {
     pub fn placement(&self, slot: Slot) -> &Arc<Placement> {
         &self.placements[slot.index()]
     }
+
+    /// Returns the slots that get other home replicas or another fallback in the pending change.
+    pub fn slots_with_new_group(&self) -> impl Iterator<Item = Slot> {
+        Slot::all().filter(|slot| self.placement(*slot).has_new_group())
+    }
+}
+
+/// Returns, for each slot, the members in the order in which a walk from that slot meets them.
+fn members_in_ring_order(topology: &Topology) -> Vec<Vec<NodeNum>> {
+    let mut nearest: Vec<NodeNum> = topology.members.iter().map(|member| member.node).collect();
+
+    // Walk the ring backwards, so that `nearest` always begins with the owners of the following
+    // slots. The ring wraps around, so the first lap only initializes that order.
+    for slot in Slot::all().rev() {
+        move_to_front(&mut nearest, topology.home_replicas(slot));
+    }
+
+    let mut orders = Vec::with_capacity(Slot::COUNT);
+    for slot in Slot::all().rev() {
+        orders.push(nearest.clone());
+        move_to_front(&mut nearest, topology.home_replicas(slot));
+    }
+    orders.reverse();
+    orders
 }
 
 /// Moves `homes` to the front of `members`, in the order in which `homes` lists them.
@@ -106,23 +133,21 @@ fn move_to_front(members: &mut [NodeNum], homes: &[NodeNum]) {
     members.sort_by_key(|node| homes.iter().position(|home| home == node).unwrap_or(homes.len()));
 }
 
-/// Builds the preference list of a slot. `nearest` lists the members in ring order from that slot.
-fn compute_placement(topology: &Topology, slot: Slot, nearest: &[NodeNum]) -> Placement {
-    let set = |nodes: &[NodeNum]| nodes.iter().copied().collect::<WriteSet>();
-    // List the previous replicas first, because they already have all of the slot's data.
-    let before = topology.previous_replicas(slot).map(set);
-    let write_sets = before.into_iter().chain([set(topology.home_replicas(slot))]).collect();
-    let mut placement = Placement { write_sets, ..Placement::default() };
-
-    // Every other member is a fallback.
-    let others = nearest.iter().copied().filter(|node| !placement.is_home(*node));
-    placement.fallbacks = others.collect();
-    let gains = |node: &NodeNum| placement.remains_home(*node) && !placement.was_home(*node);
-    placement.gaining = nearest.iter().copied().filter(gains).collect();
-    placement
+/// Returns the fallback of each slot's group, in a topology without a pending change.
+fn group_fallbacks(topology: &Topology) -> Vec<Option<NodeNum>> {
+    Slot::all()
+        .zip(members_in_ring_order(topology))
+        .map(|(slot, nearest)| choose_fallback(topology, topology.home_replicas(slot), &nearest))
+        .collect()
 }
 
-/// A group of home replicas in which a write needs a quorum. A moving slot has two write sets.
+fn write_sets(topology: &Topology, slot: Slot) -> SmallVec<[WriteSet; 1]> {
+    // List the previous replicas first, because they already have all of the slot's data.
+    let before = topology.previous_replicas(slot).map(WriteSet::from_slice);
+    before.into_iter().chain([WriteSet::from_slice(topology.home_replicas(slot))]).collect()
+}
+
+/// The home replicas of a slot in one topology. A moving slot has two write sets.
 pub type WriteSet = SmallVec<[NodeNum; 4]>;
 
 /// The write sets and the fallbacks of one slot.
@@ -130,14 +155,56 @@ pub type WriteSet = SmallVec<[NodeNum; 4]>;
 pub struct Placement {
     /// A request must meet its consistency level in each write set.
     pub write_sets: SmallVec<[WriteSet; 1]>,
-    /// The other members, in the order in which they take writes for home replicas that are down.
+    /// The one fallback that counts toward a quorum, if the slot's group has any.
+    pub group_fallback: Option<NodeNum>,
+    /// The group's fallback before the pending change. Without a change, it is the same node.
+    pub previous_group_fallback: Option<NodeNum>,
+    /// The other members, in the order in which they take writes at `one`, and hints that count
+    /// toward no level.
     pub fallbacks: Vec<NodeNum>,
-    /// The members that gain the slot in a pending change. They still act as fallbacks for its old
-    /// replicas, because a small cluster may have no other nodes to use.
+    /// The members that gain the slot in a pending change. At `one`, they still act as fallbacks for
+    /// its old replicas, because a small cluster may have no other nodes to use.
     pub gaining: WriteSet,
 }
 
 impl Placement {
+    /// Completes the preference list. `nearest` lists the members in ring order from the slot.
+    fn add_fallbacks(&mut self, topology: &Topology, mut nearest: Vec<NodeNum>) {
+        // A member that joins or leaves may be gone after the change, so it must not hold the only
+        // copy of a write. It can be the fallback of one group, because the other has a quorum too.
+        nearest.retain(|node| Some(*node) != topology.joining_or_leaving_member());
+        nearest.sort_by_key(|node| Some(*node) != self.group_fallback);
+
+        let gains = |node: &NodeNum| self.remains_home(*node) && !self.was_home(*node);
+        self.gaining = nearest.iter().copied().filter(gains).collect();
+        self.fallbacks = nearest.into_iter().filter(|node| !self.is_home(*node)).collect();
+    }
+
+    /// Returns the slot's group. During a change of the group, the old one comes before the new one.
+    pub fn groups(&self) -> impl Iterator<Item = Group<'_>> + Clone {
+        let old = self.write_sets.first().map(|homes| (homes, self.previous_group_fallback));
+        let new = self.write_sets.last().map(|homes| (homes, self.group_fallback));
+        let changing = old.filter(|_| self.has_new_group());
+        changing.into_iter().chain(new).map(|(homes, fallback)| Group { homes, fallback })
+    }
+
+    /// Whether the pending change gives the slot other home replicas or another fallback.
+    pub fn has_new_group(&self) -> bool {
+        self.write_sets.len() > 1 || self.group_fallback != self.previous_group_fallback
+    }
+
+    /// Returns the fallbacks that count in place of a group's home replicas at this level.
+    pub fn stand_ins<'a>(
+        &'a self,
+        group: Group<'a>,
+        level: Level,
+    ) -> impl Iterator<Item = NodeNum> + Clone + 'a {
+        let of_group = group.fallback.filter(|_| level == Level::Quorum);
+        let others = self.fallbacks.iter().chain(&self.gaining).copied();
+        let at_one = (level == Level::One).then_some(others).into_iter().flatten();
+        of_group.into_iter().chain(at_one.filter(move |node| !group.homes.contains(node)))
+    }
+
     /// Returns the home replicas from all write sets, in order and without duplicates.
     pub fn home_replicas(&self) -> WriteSet {
         let mut all = WriteSet::new();
@@ -175,31 +242,25 @@ impl Placement {
         self.meets_with(level, counts, |_| 0)
     }
 
-    /// Like [`Self::meets`], but also counts the `fallbacks` that stand in for each write set.
+    /// Like [`Self::meets`], but also counts the `fallbacks` that stand in for each group's homes.
     pub(crate) fn meets_with(
         &self,
         level: Level,
         counts: impl Fn(NodeNum) -> bool,
-        fallbacks: impl Fn(&WriteSet) -> usize,
+        fallbacks: impl Fn(Group<'_>) -> usize,
     ) -> bool {
-        let homes = |set: &WriteSet| set.iter().filter(|node| counts(**node)).count();
-        self.write_sets
-            .iter()
-            .all(|set| homes(set) + fallbacks(set) >= level.replies_needed(set.len()))
+        self.groups().all(|group| fallbacks(group) >= group.shortfall(level, &counts))
     }
 
-    /// Whether these nodes form a sloppy read quorum: a majority of every write set, with fallbacks
-    /// standing in for home replicas. Each set needs at least one home replica, because a fallback
-    /// cannot prove that a key is absent.
-    pub(crate) fn can_read(&self, counts: impl Fn(NodeNum) -> bool) -> bool {
+    /// Whether these home replicas and these fallbacks form a majority of every group.
+    pub(crate) fn has_quorum(
+        &self,
+        home_counts: impl Fn(NodeNum) -> bool,
+        fallback_counts: impl Fn(NodeNum) -> bool,
+    ) -> bool {
         let fallbacks =
-            |set: &WriteSet| self.fallbacks_of(set).filter(|node| counts(*node)).count();
-        self.meets(Level::One, &counts) && self.meets_with(Level::Quorum, &counts, fallbacks)
-    }
-
-    /// Returns the nodes that may replace home replicas of this write set.
-    pub(crate) fn fallbacks_of(&self, set: &WriteSet) -> impl Iterator<Item = NodeNum> {
-        self.fallbacks.iter().chain(&self.gaining).copied().filter(|node| !set.contains(node))
+            |group: Group<'_>| usize::from(group.fallback.is_some_and(&fallback_counts));
+        self.meets_with(Level::Quorum, home_counts, fallbacks)
     }
 
     /// Whether these nodes overlap every majority of the home replicas (R + W > N), and so have
@@ -217,7 +278,7 @@ impl Placement {
             SlotHealth::Full
         } else if self.meets(Level::Quorum, &reachable) {
             SlotHealth::Quorum
-        } else if self.can_read(reachable) {
+        } else if self.has_quorum(&reachable, &reachable) {
             SlotHealth::SloppyQuorum
         } else {
             SlotHealth::Lost
@@ -228,9 +289,9 @@ impl Placement {
 /// How available a slot is now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SlotHealth {
-    /// There is no quorum, or it consists only of fallbacks, which accept writes but lack old data.
+    /// No majority of the group is reachable. Requests at `one` may still succeed.
     Lost,
-    /// A quorum is reachable only with the help of fallbacks.
+    /// A quorum is reachable only with the help of the group's fallback.
     SloppyQuorum,
     /// A majority of every write set is reachable.
     Quorum,
@@ -286,8 +347,8 @@ mod tests {
                     let walk = after.flat_map(|slot| topology.home_replicas(slot).iter().copied());
                     let mut expected = Vec::new();
                     for node in walk.chain(topology.members.iter().map(|m| m.node)) {
-                        let joins = topology.joining_member() == Some(node);
-                        if !joins && !placement.is_home(node) && !expected.contains(&node) {
+                        let may_be_gone = topology.joining_or_leaving_member() == Some(node);
+                        if !may_be_gone && !placement.is_home(node) && !expected.contains(&node) {
                             expected.push(node);
                         }
                     }
@@ -313,14 +374,7 @@ mod tests {
         let five = Ring::new(topology(1, 5, 3));
         let without =
             |down: &'static [u16]| five.placement(Slot(0)).health(move |n| !down.contains(&n.0));
-        assert_eq!(
-            (without(&[1, 2]), without(&[1, 2, 4])),
-            (SlotHealth::SloppyQuorum, SlotHealth::SloppyQuorum)
-        );
-        assert_eq!(
-            without(&[1, 2, 3]),
-            SlotHealth::Lost,
-            "the two remaining nodes lack older data"
-        );
+        assert_eq!(without(&[1, 4, 5]), SlotHealth::Quorum);
+        assert_eq!(without(&[1, 2]), SlotHealth::Lost, "n4 and n5 are not in the group");
     }
 }

@@ -1,25 +1,26 @@
 //! Decides which replicas a slot transfer must copy from before the slot is complete.
 //!
-//! Every acknowledged write and every chosen Paxos value is stored on a majority of some write set.
-//! Majorities overlap, so copying from any majority of that set finds all of them.
+//! Every acknowledged write and every chosen Paxos value is stored on a majority of some group.
+//! Majorities overlap, so copying from a majority of that group's home replicas finds all of them.
+//! That includes a write that was acknowledged by n1 and by a fallback with a hint for n2.
 //!
 //! - A replica that *catches up* for a topology change fetches from the write set before the
-//!   change. Later writes reach a majority of the new write set anyway.
+//!   change. Later writes reach a majority of the new group anyway.
 //! - A new instance that is being *rebuilt* must recover everything that its predecessor
 //!   acknowledged. In each of its write sets, it fetches from a majority of the other replicas,
 //!   because every such write is on at least one of them.
 //!
-//! A catch-up may use fewer sources if the leaving member has been down for a long time. The
-//! sources only have to overlap every majority, so one replica out of two is enough. In all other
-//! cases the catch-up waits for a majority, because a write at level `one` may exist only on the
-//! replicas that have not replied.
+//! A catch-up may use fewer sources if the leaving member has been down for a long time. One replica
+//! out of two is then enough, once the group's fallback has delivered its hints to it
+//! ([`stand_in_for_dead_replica`]). In all other cases the catch-up waits for a majority, because a
+//! write at level `one` may exist only on the replicas that have not replied.
 //!
 //! Replicas that are giving up the slot are contacted first, because a write at level `one` that
 //! reached only them would otherwise be lost.
 
 use std::collections::BTreeSet;
 
-use a3_types::{NodeNum, majority};
+use a3_types::{Level, NodeNum, majority};
 use smallvec::SmallVec;
 
 use crate::topology::ring::{Placement, WriteSet};
@@ -61,6 +62,14 @@ fn quorum_size_if_one_dead(copies: usize) -> usize {
     } else {
         majority(copies)
     }
+}
+
+/// Returns the fallback that completes the survivor's quorum if a catch-up must do without the
+/// replica `dead`. A write may be on these two alone, so the fallback's hints must reach the survivor
+/// before the slot is copied from there.
+pub fn stand_in_for_dead_replica(placement: &Placement, dead: NodeNum) -> Option<NodeNum> {
+    let old_group = placement.groups().next()?;
+    old_group.fallback.filter(|_| old_group.shortfall(Level::Quorum, |node| node != dead) > 0)
 }
 
 impl SlotSources {

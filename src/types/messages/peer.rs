@@ -168,8 +168,10 @@ pub struct CatchUpStatus {
     pub keys: u64,
     /// The total size of the fetched contents.
     pub bytes: u64,
-    /// The number of undelivered hints stored on the member.
+    /// The number of hints that the member holds for `hint_targets`.
     pub hints: u64,
+    /// The nodes for which the member may still hold hints from before this epoch.
+    pub hint_targets: Vec<NodeNum>,
     /// A human-readable explanation, if the transfer of a slot is making no progress.
     pub stuck: Option<String>,
 }

@@ -150,7 +150,17 @@ pub(super) fn exchange() -> impl Strategy<Value = (PeerRequest, PeerReply)> {
             |(epoch, ([keys, bytes, hints], caught_up, one, other, stuck))| {
                 let slots = one.max(other);
                 let done = one.min(other);
-                let status = CatchUpStatus { slots, done, caught_up, keys, bytes, hints, stuck };
+                let hint_targets = (1..=done as u16 % 3).map(NodeNum).collect();
+                let status = CatchUpStatus {
+                    slots,
+                    done,
+                    caught_up,
+                    keys,
+                    bytes,
+                    hints,
+                    hint_targets,
+                    stuck,
+                };
                 (PeerRequest::CatchUp { epoch }, PeerReply::CaughtUp(status))
             }
         ),

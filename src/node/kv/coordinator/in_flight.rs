@@ -19,6 +19,10 @@ pub(crate) enum RequestTag {
     Query {
         from: NodeNum,
     },
+    /// A read of a fallback's hints. During a topology change, the node may be a home replica too.
+    HintQuery {
+        from: NodeNum,
+    },
     Write {
         from: NodeNum,
         round: u8,
@@ -36,6 +40,7 @@ impl RequestTag {
     const WRITE: u64 = 1;
     const HINT: u64 = 2;
     const COUNTED_HINT: u64 = 3;
+    const HINT_QUERY: u64 = 4;
 
     /// Packs the tag into these bit fields, from high to low: kind (8 bits), round (8), target (16)
     /// and node (16).
@@ -45,6 +50,7 @@ impl RequestTag {
         };
         match self {
             RequestTag::Query { from } => pack(Self::QUERY, 0, 0, from),
+            RequestTag::HintQuery { from } => pack(Self::HINT_QUERY, 0, 0, from),
             RequestTag::Write { from, round } => pack(Self::WRITE, round, 0, from),
             RequestTag::Hint { from, target, counts_toward_quorum, round } => pack(
                 if counts_toward_quorum { Self::COUNTED_HINT } else { Self::HINT },
@@ -61,6 +67,7 @@ impl RequestTag {
         let round = (tag >> 32) as u8;
         match tag >> 40 {
             Self::QUERY => RequestTag::Query { from },
+            Self::HINT_QUERY => RequestTag::HintQuery { from },
             Self::WRITE => RequestTag::Write { from, round },
             kind => RequestTag::Hint {
                 from,
@@ -74,6 +81,7 @@ impl RequestTag {
     pub(crate) fn replying_node(self) -> NodeNum {
         match self {
             RequestTag::Query { from }
+            | RequestTag::HintQuery { from }
             | RequestTag::Write { from, .. }
             | RequestTag::Hint { from, .. } => from,
         }
@@ -214,6 +222,7 @@ mod tests {
         let b = NodeNum(258);
         for tag in [
             RequestTag::Query { from: a },
+            RequestTag::HintQuery { from: a },
             RequestTag::Write { from: b, round: 1 },
             RequestTag::Hint { from: a, target: b, counts_toward_quorum: true, round: 2 },
             RequestTag::Hint { from: b, target: a, counts_toward_quorum: false, round: 255 },

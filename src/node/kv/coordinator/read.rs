@@ -158,7 +158,12 @@ impl Coordinator {
                     return ReadOutcome::NewerTopology(topology);
                 }
                 RequestEvent::Reply(tag, reply) => {
-                    let requests = read.machine.on_reply(tag.replying_node(), reply, &reachability);
+                    let requests = match tag {
+                        RequestTag::HintQuery { from } => {
+                            read.machine.on_fallback_reply(from, reply, &reachability)
+                        }
+                        _ => read.machine.on_reply(tag.replying_node(), reply, &reachability),
+                    };
                     steps::record_read_quorum(&read.inbox, &read.machine, tag);
                     requests
                 }
@@ -186,9 +191,12 @@ impl Coordinator {
 
         let now = Instant::now();
         for ReadToSend { to, part, hints } in requests {
-            if hints {
+            let tag = if hints {
                 self.metrics.fallback_requests.increment(1);
-            }
+                RequestTag::HintQuery { from: to }
+            } else {
+                RequestTag::Query { from: to }
+            };
 
             let mut timeout = self.parts.health.timeout_before(to, read.deadline.at);
             if read.machine.has_spare_replica() {
@@ -197,8 +205,7 @@ impl Coordinator {
             in_flight.on_sent(to, now, timeout);
 
             let request = ReplicaRequest::Read { key: read.key.clone(), part, hints };
-            let tag = RequestTag::Query { from: to }.pack();
-            let reply_to = read.inbox.reply_to_request(tag, to, &request);
+            let reply_to = read.inbox.reply_to_request(tag.pack(), to, &request);
             self.send(CallKind::Client, to, read.epoch, read.deadline, request, reply_to);
         }
     }

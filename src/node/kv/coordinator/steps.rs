@@ -173,11 +173,14 @@ fn describe_quorum(placement: &Placement, level: Level) -> String {
     let sets: Vec<String> = placement.write_sets.iter().map(|set| describe_set(set)).collect();
     let quorum = format!("level {level} needs {}", sets.join(" and "));
 
-    match placement.fallbacks.first() {
-        Some(fallback) if level.counts_fallbacks() => {
-            format!("{quorum}; the first fallback is {fallback}")
-        }
-        _ => quorum,
+    let first_stand_in = |group| placement.stand_ins(group, level).next();
+    let mut stand_ins: Vec<NodeNum> = placement.groups().filter_map(first_stand_in).collect();
+    stand_ins.dedup();
+    match (level, &stand_ins[..]) {
+        (_, []) => quorum,
+        (Level::One, [first, ..]) => format!("{quorum}; the first fallback is {first}"),
+        (_, [fallback]) => format!("{quorum}; the fallback is {fallback}"),
+        (_, [old, new, ..]) => format!("{quorum}; the fallback changes from {old} to {new}"),
     }
 }
 

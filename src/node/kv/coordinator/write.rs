@@ -12,7 +12,6 @@ use std::sync::Arc;
 
 use a3_ports::{CallKind, PeerError, ReplicaReply};
 use a3_protocol::quorum::{WriteMachine, WriteState, WriteToSend};
-use a3_protocol::topology::consensus;
 use a3_protocol::topology::ring::Ring;
 use a3_types::limits::{SMALL_VALUE_BYTES_MAX, transfer_time};
 use a3_types::{Epoch, Key, Level, NodeNum, Record, ReplyError, Topology};
@@ -135,13 +134,12 @@ impl Coordinator {
                 WriteOutcome::Finished(WriteState::Met) => return Ok(build_receipt(write, level)),
                 // The topology has changed, so the key may have different replicas now.
                 WriteOutcome::NewerTopology(topology) => {
-                    let old_ring = ring;
                     ring = self
                         .parts
                         .adopt_topology(topology, level, write.deadline)
                         .await
                         .map_err(|failure| self.write_failure(write, failure.kind))?;
-                    end = self.resend_to_new_replicas(write, &old_ring, &ring).await;
+                    end = self.resend_to_new_replicas(write, &ring).await;
                 }
                 // A node has a newer version. Retry once, with a timestamp above it.
                 WriteOutcome::Finished(WriteState::Restamp { above }) => {
@@ -169,24 +167,12 @@ impl Coordinator {
     }
 
     /// Sends the write with the same version to the replicas of a newer topology.
-    async fn resend_to_new_replicas(
-        &self,
-        write: &mut ActiveWrite,
-        old_ring: &Ring,
-        ring: &Ring,
-    ) -> WriteOutcome {
+    async fn resend_to_new_replicas(&self, write: &mut ActiveWrite, ring: &Ring) -> WriteOutcome {
         write.epoch = ring.epoch();
         write.round += 1;
 
-        let slot = ring.token(&write.key).slot();
-        let placement = ring.placement(slot);
-        let members_with_invalidated_acks =
-            consensus::members_with_invalidated_acks(old_ring.topology(), ring.topology(), slot);
-        let requests = write.machine.switch_placement(
-            Arc::clone(placement),
-            &members_with_invalidated_acks,
-            &self.reachability(),
-        );
+        let placement = Arc::clone(ring.placement(ring.token(&write.key).slot()));
+        let requests = write.machine.switch_placement(placement, &self.reachability());
         self.drive_write(write, requests).await
     }
 

@@ -233,22 +233,23 @@ impl RequestValidator<'_> {
     fn is_responsible_for(&self, request: &ReplicaRequest, token: Token) -> bool {
         let me = self.replica.parts.me;
         let placement = self.ring.placement(token.slot());
-        let is_home = placement.is_home(me);
-        let may_hold_hints = || is_home || placement.fallbacks.contains(&me);
+        let topology = self.ring.topology();
+        let is_member = topology.member(me).is_some();
 
         match request {
-            ReplicaRequest::Read { hints: true, .. } => may_hold_hints(),
+            ReplicaRequest::Read { hints: true, .. } => is_member,
             ReplicaRequest::Hint { target, .. } => {
                 // A joining or leaving node may not be a member after the change, which would leave
-                // its hints stranded.
-                let is_transient = self.ring.topology().joining_or_leaving_member() == Some(me);
-                !is_transient && *target != me && placement.is_home(*target) && may_hold_hints()
+                // its hints stranded. It takes only those that its group needs for a quorum.
+                let is_counted = placement.groups().any(|group| group.fallback == Some(me));
+                let stays = is_member && topology.joining_or_leaving_member() != Some(me);
+                (stays || is_counted) && *target != me && placement.is_home(*target)
             }
             ReplicaRequest::Read { hints: false, .. }
             | ReplicaRequest::Write { .. }
             | ReplicaRequest::Prepare { .. }
             | ReplicaRequest::Accept { .. }
-            | ReplicaRequest::Remember { .. } => is_home,
+            | ReplicaRequest::Remember { .. } => placement.is_home(me),
         }
     }
 

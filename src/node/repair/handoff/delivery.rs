@@ -12,10 +12,10 @@ use a3_ports::{
     CallKind, Hint, PeerError, Refusal, ReplicaCall, ReplicaReply, ReplicaRequest, ReplicaResult,
     StoreError,
 };
-use a3_protocol::repair::handoff::{HintRoute, route};
+use a3_protocol::repair::handoff::{HintRoute, is_rerouted, route};
 use a3_protocol::topology::ring::{Ring, WriteSet};
 use a3_types::limits::KEY_BYTES_MAX;
-use a3_types::{Key, Level, NodeNum, Slot, Version};
+use a3_types::{Key, NodeNum, Slot, Version};
 use tokio::time::Instant;
 
 use crate::parts::NodeParts;
@@ -42,6 +42,8 @@ pub(super) struct DeliveryResult {
     /// Whether a slot was skipped because its hints must be rerouted to replicas that are
     /// unreachable.
     pub(super) has_blocked_slot: bool,
+    /// Whether a slot was skipped for any reason, which includes an unreachable target.
+    pub(super) has_skipped_slot: bool,
 }
 
 impl DeliveryResult {
@@ -56,6 +58,11 @@ impl DeliveryResult {
     /// Whether this delivery sent every hint that can currently be rerouted.
     pub(super) fn is_full_sweep(&self) -> bool {
         self.undelivered_hints == 0 && !self.was_interrupted && !self.has_blocked_slot
+    }
+
+    /// Whether this delivery removed every hint that was stored before it began.
+    pub(super) fn is_complete(&self) -> bool {
+        self.is_full_sweep() && !self.has_skipped_slot
     }
 }
 
@@ -149,13 +156,13 @@ impl<'a> HintDelivery<'a> {
     }
 
     fn route(&mut self, slot: Slot) -> HintRoute {
-        match route(&self.ring, self.parts.me, self.target, slot, |node| self.can_reach(node)) {
-            HintRoute::Blocked if !self.ring.placement(slot).remains_home(self.target) => {
-                self.result.has_blocked_slot = true;
-                HintRoute::Blocked
-            }
-            route => route,
+        let route =
+            route(&self.ring, self.parts.me, self.target, slot, |node| self.can_reach(node));
+        if route == HintRoute::Blocked {
+            self.result.has_skipped_slot = true;
+            self.result.has_blocked_slot |= !self.ring.placement(slot).remains_home(self.target);
         }
+        route
     }
 
     fn can_reach(&self, node: NodeNum) -> bool {
@@ -252,7 +259,7 @@ impl<'a> HintDelivery<'a> {
             match route {
                 HintRoute::Direct if !acked_by.is_empty() => direct += 1,
                 HintRoute::Rerouted
-                    if placement.meets(Level::Quorum, |n| acked_by.contains(&n)) =>
+                    if is_rerouted(placement, self.target, |node| acked_by.contains(&node)) =>
                 {
                     rerouted += 1;
                 }

@@ -8,7 +8,7 @@
 //!
 //! Invariants:
 //! - A hint is deleted only after its target has confirmed that the record or a newer one is on
-//!   disk. For a rerouted hint, a majority of every write set must confirm it. A newer hint that
+//!   disk. A rerouted hint needs the home replicas of every write set instead. A newer hint that
 //!   was stored in the meantime is kept.
 //! - At most `CONCURRENT_PAGES` pages per target are in flight, to leave capacity for clients.
 //! - One rejected hint does not stop the others.
@@ -63,6 +63,8 @@ metrics::table! {
 pub struct Handoff {
     parts: NodeParts,
     started_at: Instant,
+    /// For each target, when the last delivery began that left none of its hints behind.
+    complete_deliveries: Mutex<BTreeMap<NodeNum, Instant>>,
     metrics: Mutex<Metrics>,
     hints_delivered: Counter,
 }
@@ -82,9 +84,23 @@ impl Handoff {
         Arc::new(Self {
             parts: parts.clone(),
             started_at: Instant::now(),
+            complete_deliveries: Mutex::default(),
             metrics: Mutex::new(Metrics::default()),
             hints_delivered: metrics::counter(HINTS_DELIVERED, &[]),
         })
+    }
+
+    /// Returns the targets that may still have hints from before `time`, with their number of hints.
+    /// Under load, a slow target always has a few newer ones, which a topology change cannot wait for.
+    pub(crate) fn backlog_from_before(&self, time: Instant) -> Vec<(NodeNum, u64)> {
+        let complete = self.complete_deliveries.lock();
+        let is_served = |target| complete.get(&target).is_some_and(|began_at| *began_at > time);
+
+        let totals = self.parts.store.hint_totals().into_iter();
+        totals
+            .filter(|(target, hints)| hints.count > 0 && !is_served(*target))
+            .map(|(target, hints)| (target, hints.count))
+            .collect()
     }
 
     /// Delivers hints and drops expired ones, until the node shuts down.
@@ -179,6 +195,7 @@ impl Handoff {
 
     /// Delivers as many of the hints for `target` as possible, and reports the result.
     async fn deliver(&self, target: NodeNum, route: HintRoute, ring: Arc<Ring>) -> DeliveryResult {
+        let began_at = Instant::now();
         let mut delivery = HintDelivery::new(&self.parts, ring, target, route == HintRoute::Direct);
         if let Err(error) = delivery.deliver_pages(HINTS_PER_PAGE).await {
             log::warn!(%target, %error, "cannot read or delete hints");
@@ -186,6 +203,10 @@ impl Handoff {
         }
 
         let result = delivery.result;
+        if result.is_complete() {
+            self.complete_deliveries.lock().insert(target, began_at);
+        }
+
         self.hints_delivered.increment(result.delivered_hints + result.rerouted_hints);
         if result.delivered_hints > 0 {
             let hints = pluralize(result.delivered_hints, "hint");

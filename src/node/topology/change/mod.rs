@@ -1,15 +1,17 @@
 //! Starts topology changes, drives them to completion, and reports their progress.
 //!
-//! Each member does its own part of a change: it catches up on the slots that it gains
+//! Each member does its own part of a change: it catches up on the slots whose group changes
 //! (`transfer::catch_up`), and a leaving member delivers its hints (`repair::handoff`). This driver
 //! only completes the change. The lowest-numbered member that is alive asks the others for their
 //! progress. When all are done, it proposes the topology without the previous write sets. If that
 //! member crashes, the next one takes over. If two overlap, they simply propose the same topology.
 //!
 //! Invariants:
-//! - A change completes only after each home replica of a moving slot has reported, under the
-//!   current epoch, that it has caught up. A leaving member must have no hints left, unless it has
-//!   been down for a minute (`TopologyConsensus::is_presumed_dead`) and cannot be asked.
+//! - A change completes only after each home replica of such a slot has reported, under the current
+//!   epoch, that it has caught up.
+//! - A leaving member must have no hints from before the change, unless it has been down for a
+//!   minute (`TopologyConsensus::is_presumed_dead`) and cannot be asked. Its later hints count only
+//!   in the old group, and their writes have a quorum in the new one too.
 //! - No change starts while another one is pending (`protocol::topology::change`).
 
 mod features;
@@ -147,7 +149,7 @@ impl ChangeDriver {
 
     /// Asks each participant in the change for its progress.
     async fn collect_reports(&self, ring: &Ring) -> Vec<(NodeNum, CatchUpReport)> {
-        let requests = progress::participants(ring.topology()).into_iter().map(|node| async move {
+        let requests = progress::participants(ring).into_iter().map(|node| async move {
             let reply = if node == self.parts.me {
                 self.slot_transfer.handle_catch_up(ring.epoch()).await
             } else {
@@ -196,7 +198,7 @@ impl ChangeDriver {
         let ring = self.ring_if_change_pending()?;
         let reports = self.collect_reports(&ring).await;
         let dead = |node| self.is_dead(&ring, node);
-        progress::change_view(ring.topology(), reports, dead)
+        progress::change_view(&ring, reports, dead)
     }
 
     /// Starts a topology change, which then continues in the background.
@@ -213,7 +215,7 @@ impl ChangeDriver {
             .decide(|topology| self.next_topology(topology, &request, &states))
             .await?;
         let topology = decided.ok_or(ChangeFailure::Undecided)?;
-        progress::change_view(&topology, Vec::new(), |_| false)
+        progress::change_view(&Ring::new(topology), Vec::new(), |_| false)
             .ok_or(ChangeFailure::NoPendingChange)
     }
 
@@ -316,8 +318,7 @@ impl ChangeDriver {
         };
         self.consensus.decide(step).await?.ok_or(ChangeFailure::Undecided)?;
 
-        progress::change_view(ring.topology(), Vec::new(), |_| false)
-            .ok_or(ChangeFailure::NoPendingChange)
+        progress::change_view(&ring, Vec::new(), |_| false).ok_or(ChangeFailure::NoPendingChange)
     }
 }
 

@@ -1,5 +1,6 @@
 //! Combines the members' reports into the progress of a topology change.
 
+use a3_protocol::topology::ring::Ring;
 use a3_types::text::pluralize;
 use a3_types::{CatchUpStatus, NodeNum, Topology};
 
@@ -17,14 +18,17 @@ pub(super) struct MissingProgressReport {
 }
 
 /// Returns the members that take part in the change, in order.
-pub(super) fn participants(topology: &Topology) -> Vec<NodeNum> {
-    let owners: Vec<NodeNum> = topology
-        .moving_slots()
-        .flat_map(|slot| topology.home_replicas(slot).iter().copied())
-        .collect();
-    let is_affected =
-        |node: &NodeNum| owners.contains(node) || topology.leaving_member() == Some(*node);
+pub(super) fn participants(ring: &Ring) -> Vec<NodeNum> {
+    let topology = ring.topology();
+    let is_affected = |node: &NodeNum| {
+        slots_to_fetch(ring, *node) > 0 || topology.leaving_member() == Some(*node)
+    };
     topology.members.iter().map(|m| m.node).filter(is_affected).collect()
+}
+
+/// Returns the number of slots on which a member must catch up.
+fn slots_to_fetch(ring: &Ring, node: NodeNum) -> usize {
+    ring.slots_with_new_group().filter(|slot| ring.placement(*slot).remains_home(node)).count()
 }
 
 /// Returns why `node` keeps the change from completing, if it does. A leaving member that is
@@ -54,10 +58,11 @@ pub(super) fn blocking_reason(
 
 /// Summarizes the pending change for operators, or returns `None` if there is none.
 pub(super) fn change_view(
-    topology: &Topology,
+    ring: &Ring,
     reports: Vec<(NodeNum, CatchUpReport)>,
     is_dead: impl Fn(NodeNum) -> bool,
 ) -> Option<ChangeView> {
+    let topology = ring.topology();
     let moving = topology.moving.as_ref()?;
 
     let mut waiting_for = Vec::new();
@@ -66,7 +71,7 @@ pub(super) fn change_view(
         if let Some(reason) = blocking_reason(topology, node, &report, is_dead(node)) {
             waiting_for.push((node, reason));
         }
-        members.push(member_progress(topology, node, report));
+        members.push(member_progress(ring, node, report));
     }
 
     Some(ChangeView {
@@ -80,17 +85,14 @@ pub(super) fn change_view(
     })
 }
 
-fn member_progress(topology: &Topology, node: NodeNum, report: CatchUpReport) -> MemberProgress {
+fn member_progress(ring: &Ring, node: NodeNum, report: CatchUpReport) -> MemberProgress {
     match report {
         Ok(CatchUpStatus { slots, done, keys, bytes, .. }) => {
             MemberProgress { node, slots, done, keys, bytes, error: None }
         }
         Err(MissingProgressReport { reason, .. }) => {
             // Even without a report, the topology tells us how much work the member has.
-            let own_slots = topology
-                .moving_slots()
-                .filter(|slot| topology.home_replicas(*slot).contains(&node));
-            let slots = own_slots.count() as u64;
+            let slots = slots_to_fetch(ring, node) as u64;
             MemberProgress { node, slots, done: 0, keys: 0, bytes: 0, error: Some(reason) }
         }
     }
@@ -114,7 +116,7 @@ mod tests {
     #[test]
     fn change_waits_for_catch_up_and_for_hints_of_live_leaver() {
         let n2_leaving = begin(&topology(1, 4, 2), &TopologyRequest::Leave(NodeNum(2))).unwrap();
-        assert_eq!(participants(&n2_leaving), [1, 2, 3, 4].map(NodeNum));
+        assert_eq!(participants(&Ring::new(n2_leaving.clone().into())), [1, 2, 3, 4].map(NodeNum));
         let reason_for = |node: u16, report: CatchUpReport, is_dead| {
             blocking_reason(&n2_leaving, NodeNum(node), &report, is_dead)
         };
@@ -159,7 +161,7 @@ mod tests {
         let reports =
             vec![(NodeNum(1), status(256, 256, true, 0)), (NodeNum(2), no_report("lost", false))];
 
-        let view = change_view(&rf_change, reports, |_| false).unwrap();
+        let view = change_view(&Ring::new(rf_change.into()), reports, |_| false).unwrap();
         assert_eq!((view.slots, view.members.len(), view.members[0].done), (256, 2, 256));
         assert_eq!(view.waiting_for, [(NodeNum(2), "lost".to_owned())]);
 
@@ -170,6 +172,6 @@ mod tests {
             "the number of its slots is known"
         );
 
-        assert_eq!(change_view(&topology(1, 3, 2), Vec::new(), |_| false), None);
+        assert_eq!(change_view(&Ring::new(topology(1, 3, 2)), Vec::new(), |_| false), None);
     }
 }

@@ -1,5 +1,5 @@
-//! A member's own part in a topology change: it catches up on the slots that move, and afterwards
-//! drops the slots that it no longer owns.
+//! A member's own part in a topology change: it catches up on the slots whose group changes, and
+//! afterwards drops the slots that it no longer owns.
 //!
 //! Unlike a replica that is being rebuilt, the member serves its slots during the transfer. That is
 //! safe because requests also need a quorum of the previous replicas until the change completes
@@ -7,12 +7,15 @@
 //! slot before: a record on a majority of five previous replicas need not be on a majority of the
 //! three that remain.
 //!
+//! The same goes for a slot that only gets another fallback. A write may be on n1 and, as a hint for
+//! n2, on the old fallback. A read of n2 and the new fallback would miss it, unless n2 has caught up.
+//!
 //! Invariants:
 //! - A member has caught up on a slot once it has everything from a majority of the previous
 //!   replicas. Those have activated the change's epoch and reject requests from older ones, so the
 //!   member cannot miss any later decision. If there are only two previous replicas, and the one
 //!   that is leaving has been dead for a minute, the other is enough
-//!   (`protocol::topology::slot_sources`).
+//!   (`dead_leaver`).
 //! - A member keeps the rows that it had before the change, because it may be their only source.
 //! - Catching up and dropping never overlap. If a slot is reassigned to this member while it is
 //!   being dropped, the catch-up runs afterward. That restores any writes and promises that the
@@ -26,7 +29,7 @@ use std::time::Duration;
 use a3_ports::{StoreError, log};
 use a3_protocol::topology::ring::Ring;
 use a3_protocol::topology::slot_sources::SlotSources;
-use a3_types::{NodeNum, Slot, SlotSet};
+use a3_types::{Slot, SlotSet};
 use tokio::time::sleep;
 
 use super::SlotTransfer;
@@ -63,18 +66,11 @@ impl SlotTransfer {
         }
     }
 
-    /// Returns the leaving member if it is presumed dead, so that transfers need not wait for it.
-    pub(super) fn dead_leaving_member(&self, ring: &Ring) -> Option<NodeNum> {
-        ring.topology()
-            .leaving_member()
-            .filter(|leaver| self.consensus.is_presumed_dead(ring.topology(), *leaver))
-    }
-
     async fn catch_up(&self, ring: &Ring) -> Result<(), StoreError> {
         let topology = ring.topology();
         let me = self.parts.me;
         let own_slots =
-            topology.moving_slots().filter(|slot| topology.home_replicas(*slot).contains(&me));
+            ring.slots_with_new_group().filter(|slot| topology.home_replicas(*slot).contains(&me));
         let sources = |slot: Slot| SlotSources::for_catch_up(ring.placement(slot), me);
         let pending: Vec<PendingSlot> =
             own_slots.map(|slot| PendingSlot::new(slot, sources(slot))).collect();

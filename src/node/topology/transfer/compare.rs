@@ -27,10 +27,7 @@ impl SlotTransfer {
         slot: Slot,
         floor: Floor,
     ) -> ExistingRows {
-        let was_replica = ring
-            .topology()
-            .previous_replicas(slot)
-            .is_some_and(|before| before.contains(&self.parts.me));
+        let was_replica = ring.placement(slot).was_home(self.parts.me);
         let is_serving = !self.parts.routing.is_rebuilding();
 
         let leaf_digests = match self.wait_for_leaf_sums(slot).await {

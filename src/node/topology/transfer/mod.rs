@@ -1,6 +1,6 @@
 //! Copies whole slots from other replicas, which happens in three situations:
 //! - In a *rebuild*, an instance that replaces a member fetches all its slots before it serves any.
-//! - In a topology change, a member fetches the slots that it gains (`catch_up`).
+//! - In a topology change, a member catches up on the slots whose group changes (`catch_up`).
 //! - A replica fetches the slots for which it has missed a purge floor (`missed`).
 //!
 //! The replica must learn everything that was decided about a slot, that is, all records and
@@ -32,6 +32,7 @@
 
 mod catch_up;
 mod compare;
+mod dead_leaver;
 mod existing_rows;
 mod missed;
 mod pending;
@@ -56,6 +57,7 @@ use tokio::time::{Instant, sleep};
 
 use super::consensus::TopologyConsensus;
 use crate::parts::NodeParts;
+use crate::repair::handoff::Handoff;
 use crate::shared::throttle::BackgroundThrottle;
 use existing_rows::ExistingRows;
 use pending::{FetchStep, PendingSlot, TransferStatus};
@@ -85,9 +87,10 @@ pub(crate) struct SlotTransfer {
     /// Waits until the replica has passed all requests from older epochs to the store.
     drain_older_epochs: Box<dyn Fn() + Send + Sync>,
     consensus: Arc<TopologyConsensus>,
+    handoff: Arc<Handoff>,
     status: Mutex<TransferStatus>,
-    /// The epoch in which this member is leaving, and when its drain time started.
-    leaving_since: Mutex<Option<(Epoch, Instant)>>,
+    /// The epoch of the last progress report, and a time at which all older requests were on disk.
+    flushed_at: Mutex<Option<(Epoch, Instant)>>,
     metrics: Metrics,
 }
 
@@ -125,14 +128,16 @@ impl SlotTransfer {
     pub(crate) fn new(
         parts: &NodeParts,
         consensus: &Arc<TopologyConsensus>,
+        handoff: &Arc<Handoff>,
         drain_older_epochs: impl Fn() + Send + Sync + 'static,
     ) -> Arc<Self> {
         Arc::new(Self {
             parts: parts.clone(),
             drain_older_epochs: Box::new(drain_older_epochs),
             consensus: Arc::clone(consensus),
+            handoff: Arc::clone(handoff),
             status: Mutex::default(),
-            leaving_since: Mutex::default(),
+            flushed_at: Mutex::default(),
             metrics: Metrics::new(),
         })
     }
@@ -251,6 +256,7 @@ impl SlotTransfer {
         // one timeout. Slots with fewer failures go first, so that a slot that always fails cannot
         // keep the others from using that source.
         let mut failed_sources = BTreeSet::new();
+        self.skip_dead_leaving_member(ring, &mut slots).await;
         slots.sort_by_key(|pending| pending.failure_count);
 
         let mut remaining = Vec::new();
@@ -280,8 +286,7 @@ impl SlotTransfer {
             return Ok(true);
         }
 
-        let needs_no_source =
-            pending.sources.is_satisfied(&BTreeSet::new(), self.dead_leaving_member(ring));
+        let needs_no_source = pending.sources.is_satisfied(&BTreeSet::new(), pending.dead_leaver);
         if needs_no_source {
             if self.parts.routing.is_rebuilding() {
                 self.log_lost_slot(slot);
@@ -351,7 +356,7 @@ impl SlotTransfer {
     ) -> Result<bool, StoreError> {
         let slot = pending.slot;
         for source in pending.sources.all().to_vec() {
-            if self.has_enough_sources(ring, pending) {
+            if pending.has_enough_sources() {
                 return Ok(true);
             }
             if pending.finished_sources.contains(&source) || failed_sources.contains(&source) {
@@ -369,12 +374,7 @@ impl SlotTransfer {
                 }
                 Err(FetchError::Store(error)) => return Err(error),
                 Err(FetchError::EpochMismatch(theirs)) => {
-                    if theirs > ring.epoch() {
-                        self.consensus.fetch_from(source).await;
-                    } else {
-                        self.consensus.publish(std::iter::once(source)).await;
-                    }
-                    format!("it has a different topology (epoch {theirs})")
+                    self.align_epochs(ring, source, theirs).await
                 }
                 Err(FetchError::Peer(error)) => error.to_string(),
             };
@@ -387,11 +387,17 @@ impl SlotTransfer {
                 return Ok(false);
             }
         }
-        Ok(self.has_enough_sources(ring, pending))
+        Ok(pending.has_enough_sources())
     }
 
-    fn has_enough_sources(&self, ring: &Ring, pending: &PendingSlot) -> bool {
-        pending.sources.is_satisfied(&pending.finished_sources, self.dead_leaving_member(ring))
+    /// Gives the newer topology to whichever of us lacks it. Returns why `peer` could not answer.
+    async fn align_epochs(&self, ring: &Ring, peer: NodeNum, theirs: Epoch) -> String {
+        if theirs > ring.epoch() {
+            self.consensus.fetch_from(peer).await;
+        } else {
+            self.consensus.publish(std::iter::once(peer)).await;
+        }
+        format!("it has a different topology (epoch {theirs})")
     }
 
     fn record_progress(&self, fetched: &[(Token, SlotEntry)]) {

@@ -43,8 +43,8 @@ impl TransferStatus {
             caught_up: self.caught_up,
             keys: self.keys,
             bytes: self.bytes,
-            hints: 0,
             stuck: self.stall_description.clone(),
+            ..CatchUpStatus::default()
         }
     }
 }
@@ -69,6 +69,10 @@ pub(super) struct PendingSlot {
     pub(super) failure_count: u32,
     /// The source that failed last, and why.
     pub(super) last_failure: Option<(NodeNum, String)>,
+    /// The leaving member, once the transfer may do without it (see `dead_leaver`).
+    pub(super) dead_leaver: Option<NodeNum>,
+    /// The fallback that must first deliver its hints for that, and why it has not.
+    pub(super) awaited_fallback: Option<(NodeNum, String)>,
 }
 
 impl PendingSlot {
@@ -82,11 +86,17 @@ impl PendingSlot {
             floor: Floor::default(),
             failure_count: 0,
             last_failure: None,
+            dead_leaver: None,
+            awaited_fallback: None,
         }
     }
 
+    pub(super) fn has_enough_sources(&self) -> bool {
+        self.sources.is_satisfied(&self.finished_sources, self.dead_leaver)
+    }
+
     pub(super) fn stall_reason(&self) -> Option<String> {
-        let (source, reason) = self.last_failure.as_ref()?;
+        let (source, reason) = self.awaited_fallback.as_ref().or(self.last_failure.as_ref())?;
         Some(format!("slot {} is waiting for {source} ({reason})", self.slot))
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use a3_ports::{PeerError, PeerReply};
 use a3_protocol::topology::ring::Ring;
 use a3_types::limits::RESULTS_PER_PAGE_MAX;
-use a3_types::{CatchUpStatus, Epoch, Key, LeafSet, ResultId, Slot, StoredResult};
+use a3_types::{Epoch, Key, LeafSet, ResultId, Slot, StoredResult};
 use tokio::time::Instant;
 
 use super::{SlotTransfer, refusal_error};
@@ -28,29 +28,35 @@ impl SlotTransfer {
             return Err(refusal_error("it is being rebuilt itself".into()));
         }
 
-        let is_leaving = ring.topology().leaving_member() == Some(self.parts.me);
-        if is_leaving {
-            // Hints accepted under an older epoch must be on disk before they are counted.
-            self.flush_older_epochs(&ring).await?;
-        }
+        // Hints accepted under an older epoch must be on disk before they are counted.
+        let flushed_at = self.flush_once(&ring).await?;
+        let backlog = self.handoff.backlog_from_before(flushed_at);
 
-        let hints = self.parts.store.hint_totals().iter().map(|(_, totals)| totals.count).sum();
-        let mut status = CatchUpStatus { hints, ..self.status.lock().report_for(epoch) };
-        if is_leaving {
-            status.stuck = self.drain_wait_reason(epoch);
+        let mut status = self.status.lock().report_for(epoch);
+        status.hints = backlog.iter().map(|(_, count)| count).sum();
+        status.hint_targets = backlog.into_iter().map(|(target, _)| target).collect();
+
+        // A leaving member gives its clients `DRAIN_TIME` to switch to other nodes.
+        if ring.topology().leaving_member() == Some(self.parts.me) {
+            let is_draining = flushed_at.elapsed() < self.parts.options.drain_time;
+            status.stuck = is_draining
+                .then(|| "it is draining its client connections (DRAIN_TIME)".to_owned());
         }
         Ok(PeerReply::CaughtUp(status))
     }
 
-    /// Returns the reason why this member cannot leave yet, or `None` once its clients have had
-    /// `DRAIN_TIME` to switch to other nodes. The first call in an epoch starts the timer.
-    fn drain_wait_reason(&self, epoch: Epoch) -> Option<String> {
-        let mut leaving = self.leaving_since.lock();
-        leaving.take_if(|(leaving_epoch, _)| *leaving_epoch != epoch);
-        let (_, since) = leaving.get_or_insert_with(|| (epoch, Instant::now()));
+    /// Returns a time at which all requests from older epochs were on disk. It is the same for all
+    /// calls in one epoch.
+    async fn flush_once(&self, ring: &Ring) -> Result<Instant, PeerError> {
+        let known = self.flushed_at.lock().filter(|(epoch, _)| *epoch == ring.epoch());
+        if let Some((_, flushed_at)) = known {
+            return Ok(flushed_at);
+        }
 
-        let is_draining = since.elapsed() < self.parts.options.drain_time;
-        is_draining.then(|| "it is draining its client connections (DRAIN_TIME)".to_owned())
+        self.flush_older_epochs(ring).await?;
+        let now = Instant::now();
+        *self.flushed_at.lock() = Some((ring.epoch(), now));
+        Ok(now)
     }
 
     /// Returns a page of a slot: its registers, and the records of the given leaves.

@@ -59,7 +59,8 @@ use smallvec::SmallVec;
 use super::hints::{WriteHint, WriteHints};
 use super::replies::{QuorumState, Replies, Reply};
 use super::{Reachability, ReachabilityFn, WriteToSend};
-use crate::topology::ring::{Placement, WriteSet};
+use crate::topology::group::Group;
+use crate::topology::ring::Placement;
 
 /// The maximum age of a record for which hints are sent. This is roughly as long as an import keeps
 /// retrying, and a record this young cannot be below a purge floor yet (see
@@ -256,8 +257,10 @@ impl ImportMachine {
 
         // Without a majority of the home replicas, hints may still complete the quorum.
         let home_has_record = |node| self.home_replies.get(node).is_some_and(has_record);
-        let hints =
-            |set: &WriteSet| self.hints.count_holders(set, |hint| hint.is_stored, home_has_record);
+        let hints = |group: Group<'_>| {
+            let fallback = group.fallback.into_iter();
+            self.hints.count_holders(group, fallback, |hint| hint.is_stored, home_has_record)
+        };
         if self.may_send_hints() && self.home_replies.meets_with(Level::Quorum, has_record, hints) {
             return ImportState::Decided(self.stored_or_unchanged());
         }
@@ -359,33 +362,28 @@ impl ImportMachine {
         reachability: ReachabilityFn<'_>,
     ) -> SmallVec<[WriteToSend; 4]> {
         let mut requests = SmallVec::new();
-        let expects_majority = self
-            .home_replies
-            .meets_level(Level::Quorum, |reply| has_record(reply) || *reply == Reply::Pending);
-        if expects_majority || !self.may_send_hints() {
+        if !self.may_send_hints() {
             return requests;
         }
 
-        let has_hint = |n: NodeNum| self.hints.sent_hints.iter().any(|hint| hint.target == n);
-        let targets = self
-            .home_replies
-            .iter()
-            .filter(|(n, reply)| reply.needs_fallback() && !has_hint(*n))
-            .map(|(n, _)| n);
-        for target in targets.collect::<SmallVec<[NodeNum; 4]>>() {
-            let Some(to) = self.choose_fallback(reachability) else { break };
-            self.hints.sent_hints.push(WriteHint::sent(target, to, true));
-            requests.push(WriteToSend::Hint { to, target, counted: true });
+        let may_have_record = |reply: &Reply<_>| has_record(reply) || *reply == Reply::Pending;
+        for group in self.home_replies.placement.groups() {
+            let Some(to) = group.fallback else { continue };
+            let is_needed = self.home_replies.falls_short(group, Level::Quorum, may_have_record);
+            let is_usable =
+                !self.hints.has_refused(to) && reachability(to) == Reachability::Reachable;
+            if !is_needed || !is_usable {
+                continue;
+            }
+
+            for target in self.home_replies.missing_homes(group) {
+                let is_same = |hint: &WriteHint| hint.target == target && hint.holder == to;
+                if !self.hints.sent_hints.iter().any(is_same) {
+                    self.hints.sent_hints.push(WriteHint::sent(target, to, true));
+                    requests.push(WriteToSend::Hint { to, target, counted: true });
+                }
+            }
         }
         requests
-    }
-
-    /// Returns the first reachable fallback that has neither received nor refused one of our hints.
-    fn choose_fallback(&self, reachability: ReachabilityFn<'_>) -> Option<NodeNum> {
-        self.placement().fallbacks.iter().copied().find(|&node| {
-            !self.hints.has_refused(node)
-                && !self.hints.sent_hints.iter().any(|hint| hint.holder == node)
-                && reachability(node) == Reachability::Reachable
-        })
     }
 }

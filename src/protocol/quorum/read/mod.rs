@@ -12,12 +12,13 @@
 //! writes the newest record to a majority before it returns it.
 //!
 //! Invariants:
-//! - At quorum and above, a majority of every write set replies. At `quorum`, fallbacks may replace
-//!   unreachable home replicas. They reply with all their hints for the key, and the read is not
-//!   strict. Fallbacks are asked before home replicas, because hints move that way (see `order`).
-//! - A fallback has nothing but hints, so it cannot prove that a key is absent. Without a record, a
-//!   home replica of every write set must have replied.
-//! - At `one`, a fallback is asked only if no home replica is reachable.
+//! - At `quorum`, a majority of the slot's [group](crate::topology::group) replies. If that includes
+//!   the fallback, which replies with all its hints for the key, the read is not strict. The
+//!   fallback is asked before the home replicas, because hints move that way (see `order`).
+//! - At `one`, a fallback is asked only if no home replica is reachable. It has nothing but hints,
+//!   so it cannot prove that a key is absent.
+//! - During a topology change, a home replica of one group may be the fallback of the other. Its two
+//!   roles have separate requests and replies.
 //! - A damaged row does not count as a reply, but as a difference, so that read repair replaces it.
 
 mod order;
@@ -36,7 +37,11 @@ use self::order::RequestOrder;
 use crate::peers::health_view::ClusterHealthView;
 use crate::quorum::replies::{QuorumState, Replies, Reply};
 use crate::quorum::{Reachability, ReachabilityFn};
-use crate::topology::ring::{Placement, WriteSet};
+use crate::topology::group::Group;
+use crate::topology::ring::Placement;
+
+/// A summary of the node's copy, or `None` if the node has no copy.
+type ReadReply = Reply<Option<RecordSummary>>;
 
 /// A read request that the driver must send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -50,8 +55,9 @@ pub struct ReadToSend {
 /// The state of one read.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct ReadMachine {
-    /// Each reply summarizes the node's copy, or is `None` if the node has no copy.
+    /// The replies of the home replicas.
     replies: Replies<Option<RecordSummary>>,
+    fallback_replies: Replies<Option<RecordSummary>>,
     level: Level,
     /// The time at which records are checked for expiry.
     now: Hlc,
@@ -76,7 +82,8 @@ pub struct ReadMachine {
 impl ReadMachine {
     pub fn new(placement: Arc<Placement>, level: Level, now: Hlc, wants_all_copies: bool) -> Self {
         Self {
-            replies: Replies::new(placement),
+            replies: Replies::new(Arc::clone(&placement)),
+            fallback_replies: Replies::new(placement),
             level,
             now,
             candidates: SmallVec::new(),
@@ -125,12 +132,13 @@ impl ReadMachine {
         if self.state() == QuorumState::Failed {
             // Too few nodes are reachable for the consistency level, so send nothing.
             self.replies.cancel_pending();
+            self.fallback_replies.cancel_pending();
             return SmallVec::new();
         }
         self.fallbacks_first(requests)
     }
 
-    /// Handles a reply, and returns any further requests that it makes necessary.
+    /// Handles a home replica's reply, and returns any further requests that it makes necessary.
     pub fn on_reply(
         &mut self,
         from: NodeNum,
@@ -145,37 +153,32 @@ impl ReadMachine {
         // had a tombstone up to that version.
         if let Ok(ReplicaReply::Record { floor, .. } | ReplicaReply::Version { floor, .. }) =
             &result
-            && self.placement().is_home(from)
         {
             self.purged_up_to = self.purged_up_to.max(floor.version);
         }
 
-        // Note which version the node has, and keep the newest full record.
-        let seen = match result {
-            Ok(ReplicaReply::Record { record, .. }) => {
-                let seen = record.as_ref().map(|r| RecordSummary::from_record(r, self.now));
-                self.keep_if_newest(record);
-                Reply::Given(seen)
-            }
-            Ok(ReplicaReply::Version { seen, .. }) => {
-                let order = seen.as_ref().map(RecordSummary::copy_order);
-                let confirmed =
-                    self.cached_record.as_deref().filter(|known| Some(known.copy_order()) == order);
-                self.keep_if_newest(confirmed.cloned());
-                Reply::Given(seen)
-            }
-            other => Reply::from_failure(&other),
+        let seen = self.note_copy(result);
+        self.replies.set(from, seen);
+        self.follow_up_requests(reachability)
+    }
+
+    /// Like [`Self::on_reply`], for a request that asked for hints.
+    pub fn on_fallback_reply(
+        &mut self,
+        from: NodeNum,
+        result: ReplicaResult,
+        reachability: ReachabilityFn<'_>,
+    ) -> SmallVec<[ReadToSend; 4]> {
+        let seen = match self.note_copy(result) {
+            // A fallback without a hint knows nothing about the key, so it cannot answer alone.
+            Reply::Given(None) if self.level == Level::One => Reply::Failed(ReplyError::NoHint),
+            seen => seen,
         };
 
-        let is_fallback = !self.placement().is_home(from);
-        if is_fallback && matches!(seen, Reply::Given(_)) {
-            self.on_fallback_reply();
+        if matches!(seen, Reply::Given(_)) {
+            self.note_early_requests();
         }
-
-        // A fallback without a hint knows nothing about the key, so its reply cannot satisfy a read
-        // at level `one`.
-        let no_hint = is_fallback && self.level == Level::One && seen == Reply::Given(None);
-        self.replies.set(from, if no_hint { Reply::Failed(ReplyError::NoHint) } else { seen });
+        self.fallback_replies.set(from, seen);
         self.follow_up_requests(reachability)
     }
 
@@ -191,6 +194,7 @@ impl ReadMachine {
         reachability: ReachabilityFn<'_>,
     ) -> SmallVec<[ReadToSend; 4]> {
         self.replies.mark_overdue(|node| timed_out.contains(&node));
+        self.fallback_replies.mark_overdue(|node| timed_out.contains(&node));
         if let Some(node) = self.fetching_from.take_if(|node| timed_out.contains(node)) {
             // It is safe to discard this node's reply. If its version was ever acknowledged or
             // read, a majority has it, so another replica will report it too.
@@ -203,6 +207,7 @@ impl ReadMachine {
     /// see every copy and some are still missing.
     pub fn on_deadline(&mut self) -> QuorumState {
         self.replies.mark_overdue(|_| true);
+        self.fallback_replies.mark_overdue(|_| true);
         self.state()
     }
 
@@ -213,14 +218,10 @@ impl ReadMachine {
         let is_given = |reply: &Reply<_>| matches!(reply, Reply::Given(_));
         let may_be_met = if waits_for_copy || !self.has_enough_replies(is_given, 0) {
             // There are too few replies so far. Count every pending request as a possible reply,
-            // whichever write set it went to, because its reply may tell us about a newer topology.
-            let pending = self.replies.iter().filter(|(_, reply)| reply.may_still_arrive()).count();
+            // whichever group it went to, because its reply may tell us about a newer topology.
+            let replies = self.replies.iter().chain(self.fallback_replies.iter());
+            let pending = replies.filter(|(_, reply)| reply.may_still_arrive()).count();
             self.has_enough_replies(is_given, pending)
-        } else if !self.has_result() {
-            // No record was found, and only a home replica can confirm that there is none.
-            self.replies
-                .iter()
-                .any(|(n, reply)| reply.may_still_arrive() && self.placement().is_home(n))
         } else if self.early_replies().next().is_some() {
             // That node is still sending its record, and will be asked again afterward.
             true
@@ -250,16 +251,16 @@ impl ReadMachine {
     /// the read returns it.
     pub fn needs_repair(&self) -> bool {
         let Some(newest) = self.record.as_ref().map(Record::copy_order) else { return false };
-        let differs = |(node, reply): (NodeNum, &Reply<Option<RecordSummary>>)| match reply {
-            // A missing copy needs repair only on a home replica.
-            Reply::Given(None) => self.placement().is_home(node),
-            Reply::Given(Some(seen)) if seen.copy_order() < newest => true,
-            // A strict read must leave the record in rows, and this copy may be a hint.
-            Reply::Given(Some(_)) => self.is_standing_in(node) && self.is_strict(),
+        let is_stale = |(_, reply): (NodeNum, &ReadReply)| match reply {
+            Reply::Given(Some(seen)) => seen.copy_order() < newest,
             reply => *reply == Reply::Failed(ReplyError::Refused(Refusal::Damaged)),
         };
-        // If only fallbacks have the newest record, the home replicas need it, too.
-        self.replies.iter().any(differs) || self.up_to_date_nodes().is_empty()
+
+        // A missing copy needs repair only on a home replica. If only a fallback has the newest
+        // record, the home replicas need it, too.
+        self.replies.iter().chain(self.fallback_replies.iter()).any(is_stale)
+            || self.replies.any(|reply| *reply == Reply::Given(None))
+            || self.up_to_date_nodes().is_empty()
     }
 
     /// Returns the home replicas that have the newest record.
@@ -267,7 +268,7 @@ impl ReadMachine {
         let Some(newest) = self.record.as_ref().map(Record::copy_order) else {
             return SmallVec::new();
         };
-        self.holders_of(newest).filter(|node| !self.answers_from_hints(*node)).collect()
+        self.holders_of(newest).collect()
     }
 
     /// Whether a majority of the home replicas in every write set replied. At level `one`, a single
@@ -279,28 +280,55 @@ impl ReadMachine {
 
     /// Returns the nodes that count toward the quorum, each with a summary of its copy.
     pub fn copies(&self) -> Vec<(NodeNum, Option<RecordSummary>)> {
-        let has_result = self.has_result();
-        let copies = self
-            .replies
-            .received()
-            .filter(|(node, _)| has_result || self.placement().is_home(*node));
-        copies.map(|(node, seen)| (node, *seen)).collect()
+        let mut copies: Vec<_> =
+            self.replies.received().map(|(node, seen)| (node, *seen)).collect();
+        for (node, seen) in self.fallback_replies.received() {
+            match copies.iter_mut().find(|(home, _)| *home == node) {
+                // A node with both roles reports the newer of its row and its hints as a fallback.
+                Some((_, row)) if copy_order(row) < copy_order(seen) => *row = *seen,
+                Some(_) => {}
+                None => copies.push((node, *seen)),
+            }
+        }
+        copies
     }
 
     /// Returns the nodes that gave no usable reply, each with the reason.
     pub fn failures(&self) -> Vec<(NodeNum, ReplyError)> {
-        let has_result = self.has_result();
-        let no_hint = |node, _: &_| {
-            (!has_result && !self.placement().is_home(node)).then_some(ReplyError::NoHint)
-        };
-
         let unreachable = self
             .uncontacted_nodes(&self.avoided_replicas)
             .map(|node| (node, ReplyError::Peer(PeerError::Unreachable)));
-        self.replies.failures(no_hint).into_iter().chain(unreachable).collect()
+
+        let mut failures = self.replies.failures(|_, _| None);
+        failures.extend(unreachable);
+        for (node, reason) in self.fallback_replies.failures(|_, _| None) {
+            if failures.iter().all(|(home, _)| *home != node) {
+                failures.push((node, reason));
+            }
+        }
+        failures
     }
 
     // ----------------------------------------------------------------------------------- internals
+
+    /// Returns which version the node has, and keeps the newest full record.
+    fn note_copy(&mut self, result: ReplicaResult) -> ReadReply {
+        match result {
+            Ok(ReplicaReply::Record { record, .. }) => {
+                let seen = record.as_ref().map(|r| RecordSummary::from_record(r, self.now));
+                self.keep_if_newest(record);
+                Reply::Given(seen)
+            }
+            Ok(ReplicaReply::Version { seen, .. }) => {
+                let order = copy_order(&seen);
+                let confirmed =
+                    self.cached_record.as_deref().filter(|known| Some(known.copy_order()) == order);
+                self.keep_if_newest(confirmed.cloned());
+                Reply::Given(seen)
+            }
+            other => Reply::from_failure(&other),
+        }
+    }
 
     fn keep_if_newest(&mut self, record: Option<Record>) {
         if record.as_ref().map(Record::copy_order) > self.record.as_ref().map(Record::copy_order) {
@@ -308,83 +336,32 @@ impl ReadMachine {
         }
     }
 
-    /// Whether some node has a record, or a home replica in every write set has confirmed that
-    /// there is none.
-    fn has_result(&self) -> bool {
-        self.newest_copy_order().is_some()
-            || self.replies.meets_level(Level::One, |reply| matches!(reply, Reply::Given(_)))
-    }
-
     /// Whether the consistency level would be met by the replies that satisfy `counts` plus `extra`
     /// more. Fallbacks may stand in for missing home replicas.
-    fn has_enough_replies(
-        &self,
-        counts: impl Fn(&Reply<Option<RecordSummary>>) -> bool,
-        extra: usize,
-    ) -> bool {
-        let fallbacks = self
-            .replies
-            .iter()
-            .filter(|(n, reply)| counts(reply) && !self.placement().is_home(*n))
-            .count();
-
-        self.replies.meets_with(self.level, &counts, |set| {
-            fallbacks + self.new_replicas_standing_in(set, &counts) + extra
-        })
+    fn has_enough_replies(&self, counts: impl Fn(&ReadReply) -> bool, extra: usize) -> bool {
+        self.placement().groups().all(|group| self.shortfall(group, &counts) <= extra)
     }
 
-    /// Counts how many of a moving slot's new replicas act as fallbacks for `set`. A new replica is
-    /// counted only in place of one that has failed, so that the quorum stays strict whenever
-    /// possible.
-    fn new_replicas_standing_in(
-        &self,
-        set: &WriteSet,
-        counts: impl Fn(&Reply<Option<RecordSummary>>) -> bool,
-    ) -> usize {
-        if self.level != Level::Quorum {
-            return 0;
-        }
+    /// Returns how many replies a group needs besides those that satisfy `counts`.
+    fn shortfall(&self, group: Group<'_>, counts: impl Fn(&ReadReply) -> bool) -> usize {
+        let fallback_counts =
+            |node: &NodeNum| self.fallback_replies.get(*node).is_some_and(&counts);
+        let fallbacks = self.placement().stand_ins(group, self.level).filter(fallback_counts);
 
-        let gaining = self.placement().gaining.iter().filter(|node| !set.contains(node));
-        let stand_ins = gaining.filter(|node| self.replies.get(**node).is_some_and(&counts));
-        let failed_homes = set.iter().filter(|node| match self.replies.get(**node) {
-            Some(reply) => reply.needs_fallback(),
-            None => self.avoided_replicas.contains(node),
-        });
-        stand_ins.zip(failed_homes).count()
+        let home_counts = |node| self.replies.get(node).is_some_and(&counts);
+        group.shortfall(self.level, home_counts).saturating_sub(fallbacks.count())
     }
 
-    /// Whether a moving slot's new replica acts as a fallback, because too few of the old ones are
-    /// up for a quorum. It may hold hints from before the change, so its copy is not known to be
-    /// its own row.
-    fn is_standing_in(&self, node: NodeNum) -> bool {
-        let placement = self.placement();
-        let needs_stand_in = |set: &WriteSet| {
-            let reachable = set.iter().filter(|home| !self.avoided_replicas.contains(home));
-            !set.contains(&node) && reachable.count() < self.level.replies_needed(set.len())
-        };
-
-        self.level == Level::Quorum
-            && placement.gaining.contains(&node)
-            && placement.write_sets.iter().any(needs_stand_in)
-    }
-
-    fn answers_from_hints(&self, node: NodeNum) -> bool {
-        !self.placement().is_home(node) || self.is_standing_in(node)
-    }
-
-    /// Returns the next node to ask, and whether it is a home replica. The order is: reachable home
-    /// replicas, reachable fallbacks, slow or unresponsive home replicas, and finally slow or
-    /// unresponsive fallbacks.
+    /// Returns the next node to ask, and whether it is asked as a home replica. The order is:
+    /// reachable home replicas, reachable fallbacks, slow or unresponsive home replicas, and finally
+    /// slow or unresponsive fallbacks.
     fn next_node(&self, reachability: ReachabilityFn<'_>) -> Option<(NodeNum, bool)> {
         if let Some(home) = self.uncontacted_nodes(&self.candidates).next() {
             return Some((home, true));
         }
 
-        let may_use_fallback = self.level.counts_fallbacks() && !self.expects_enough_replies();
-        let fallbacks = if may_use_fallback { &self.placement().fallbacks[..] } else { &[] };
         let is_reachable = |node: &NodeNum| reachability(*node) == Reachability::Reachable;
-        if let Some(fallback) = self.uncontacted_nodes(fallbacks).find(is_reachable) {
+        if let Some(fallback) = self.useful_fallbacks().find(is_reachable) {
             return Some((fallback, false));
         }
 
@@ -392,7 +369,17 @@ impl ReadMachine {
         if let Some(home) = self.uncontacted_nodes(&self.avoided_replicas).find(is_connected) {
             return Some((home, true));
         }
-        self.uncontacted_nodes(fallbacks).find(is_connected).map(|fallback| (fallback, false))
+        self.useful_fallbacks().find(is_connected).map(|fallback| (fallback, false))
+    }
+
+    /// Returns the fallbacks that have not been asked, and whose group expects too few replies.
+    fn useful_fallbacks(&self) -> impl Iterator<Item = NodeNum> {
+        let placement = self.placement();
+        placement
+            .groups()
+            .filter(|group| self.shortfall(*group, is_expected) > 0)
+            .flat_map(|group| placement.stand_ins(group, self.level))
+            .filter(|node| self.fallback_replies.get(*node).is_none())
     }
 
     fn uncontacted_nodes(&self, nodes: &[NodeNum]) -> impl Iterator<Item = NodeNum> {
@@ -417,8 +404,7 @@ impl ReadMachine {
             self.fetching_from =
                 self.newest_copy_order().and_then(|newest| self.holders_of(newest).next());
             if let Some(to) = self.fetching_from {
-                let hints = self.answers_from_hints(to);
-                requests.push(ReadToSend { to, part: ReadPart::Record, hints });
+                requests.push(ReadToSend { to, part: ReadPart::Record, hints: false });
             }
         }
         requests
@@ -432,40 +418,34 @@ impl ReadMachine {
         let mut requests = SmallVec::new();
         while self.needs_more_replies() {
             let Some((to, is_home)) = self.next_node(reachability) else { break };
-            let is_first = !self.replies.iter().any(|(node, _)| self.placement().is_home(node));
+            if !is_home {
+                self.fallback_replies.set(to, Reply::Pending);
+                requests.push(ReadToSend { to, part: ReadPart::Record, hints: true });
+                continue;
+            }
+
             // One full record is usually enough, so the other home replicas send only versions.
             let part = match &self.cached_record {
-                Some(known) if is_home => ReadPart::Confirmation(known.checksum),
-                _ if is_first || !is_home => ReadPart::Record,
-                _ => ReadPart::Version,
+                Some(known) => ReadPart::Confirmation(known.checksum),
+                None if self.replies.iter().next().is_none() => ReadPart::Record,
+                None => ReadPart::Version,
             };
             self.replies.set(to, Reply::Pending);
-            requests.push(ReadToSend { to, part, hints: self.answers_from_hints(to) });
+            requests.push(ReadToSend { to, part, hints: false });
         }
         requests
     }
 
     /// Whether the read needs replies beyond those that have arrived or are expected soon.
     fn needs_more_replies(&self) -> bool {
-        // If the fallbacks have no hint, only a home replica can tell whether the key exists.
-        let lacks_result =
-            !self.replies.any(|reply| *reply == Reply::Pending) && !self.has_result();
-
-        !self.expects_enough_replies()
-            || lacks_result
+        !self.has_enough_replies(is_expected, 0)
             || (self.wants_all_copies && self.has_spare_replica())
-    }
-
-    fn expects_enough_replies(&self) -> bool {
-        self.has_enough_replies(|reply| matches!(reply, Reply::Given(_) | Reply::Pending), 0)
     }
 
     /// Returns the sort key of the newest copy that any node has reported.
     fn newest_copy_order(&self) -> Option<CopyOrder> {
-        self.replies
-            .received()
-            .filter_map(|(_, seen)| seen.as_ref().map(RecordSummary::copy_order))
-            .max()
+        let replies = self.replies.received().chain(self.fallback_replies.received());
+        replies.filter_map(|(_, seen)| copy_order(seen)).max()
     }
 
     /// Whether we hold the full record for the newest reported copy, or no copy was reported.
@@ -473,11 +453,20 @@ impl ReadMachine {
         self.record.as_ref().map(Record::copy_order) >= self.newest_copy_order()
     }
 
-    /// Returns the nodes whose copy is at least as new as `copy`.
+    /// Returns the home replicas whose copy is at least as new as `copy`.
     fn holders_of(&self, copy: CopyOrder) -> impl Iterator<Item = NodeNum> {
         self.replies
             .received()
             .filter(move |(_, seen)| seen.is_some_and(|seen| seen.copy_order() >= copy))
             .map(|(n, _)| n)
     }
+}
+
+/// Whether the reply has arrived, or is expected soon.
+fn is_expected(reply: &ReadReply) -> bool {
+    matches!(reply, Reply::Given(_) | Reply::Pending)
+}
+
+fn copy_order(seen: &Option<RecordSummary>) -> Option<CopyOrder> {
+    seen.as_ref().map(RecordSummary::copy_order)
 }

@@ -7,7 +7,7 @@
 //! Invariants:
 //! - In a quorum that counts a fallback, a home replica's reply counts only if it was requested
 //!   after that fallback's reply. A reply with a hint is no exception, as a newer one may have left.
-//! - A node has at most one open request, so its reply needs no tag.
+//! - A node has at most one open request in each role, so a reply needs no other tag.
 
 use a3_types::{Level, NodeNum, ReadPart, RecordSummary};
 use smallvec::SmallVec;
@@ -36,15 +36,13 @@ impl ReadMachine {
     }
 
     /// Notes which home replicas were asked before a fallback's reply.
-    pub(super) fn on_fallback_reply(&mut self) {
+    pub(super) fn note_early_requests(&mut self) {
         if self.level != Level::Quorum {
             return;
         }
 
         let contacted = self.replies.iter().map(|(node, _)| node);
-        self.order.asked_too_early = contacted
-            .filter(|node| self.placement().is_home(*node) && !self.is_postponed(*node))
-            .collect();
+        self.order.asked_too_early = contacted.filter(|node| !self.is_postponed(*node)).collect();
     }
 
     /// Returns the home replicas whose replies are too early to count. A strict quorum needs no
@@ -59,8 +57,7 @@ impl ReadMachine {
     /// record has to finish first.
     pub(super) fn ask_again(&mut self) -> SmallVec<[ReadToSend; 4]> {
         let idle_nodes = self.early_replies().filter(|node| self.fetching_from != Some(*node));
-        let request_version =
-            |to| ReadToSend { to, part: ReadPart::Version, hints: self.answers_from_hints(to) };
+        let request_version = |to| ReadToSend { to, part: ReadPart::Version, hints: false };
         let requests: SmallVec<[ReadToSend; 4]> = idle_nodes.map(request_version).collect();
 
         for request in &requests {
@@ -95,10 +92,8 @@ impl ReadMachine {
         &mut self,
         mut requests: SmallVec<[ReadToSend; 4]>,
     ) -> SmallVec<[ReadToSend; 4]> {
-        let is_expected_fallback =
-            |(node, reply): (_, &_)| *reply == Reply::Pending && !self.placement().is_home(node);
-
-        if self.level == Level::Quorum && self.replies.iter().any(is_expected_fallback) {
+        let expects_fallback = self.fallback_replies.any(|reply| *reply == Reply::Pending);
+        if self.level == Level::Quorum && expects_fallback {
             self.order.postponed_requests.extend(requests.iter().filter(|request| !request.hints));
             requests.retain(|request| request.hints);
         } else {

@@ -1,8 +1,11 @@
 //! The sloppy part of a write: which fallback gets a hint, and whether that hint counts.
 //!
 //! Suppose that n1 and n2 are the home replicas, and n2 is down. The write needs two disks, so the
-//! fallback n3 gets a *counted* hint for n2. With three home replicas, the other two would be
-//! enough, and the hint would only speed up the repair of n2.
+//! group's fallback n3 gets a *counted* hint for n2. If n3 is down too, the write fails, because no
+//! later read would look for a hint on n4. With three home replicas, the other two would be enough,
+//! and any node could store an uncounted hint, which only speeds up the repair of n2.
+
+use std::sync::Arc;
 
 use a3_types::{NodeNum, PeerError, ReplicaResult, ReplyError};
 use smallvec::SmallVec;
@@ -20,76 +23,70 @@ impl WriteMachine {
         reachability: ReachabilityFn<'_>,
     ) -> SmallVec<[WriteToSend; 4]> {
         let mut requests = SmallVec::new();
-        if !self.level.counts_fallbacks() || !self.home_replies.any(Reply::needs_fallback) {
+        if !self.home_replies.any(Reply::needs_fallback) {
             return requests;
         }
 
-        // Count hints toward the quorum only if the home replicas cannot form one by themselves,
-        // even when all pending requests succeed.
-        let counted = !self
-            .home_replies
-            .meets_level(self.level, |reply| *reply == ACKED || *reply == Reply::Pending);
-        let targets: SmallVec<[NodeNum; 4]> = self
-            .home_replies
-            .iter()
-            .filter(|(_, reply)| reply.needs_fallback())
-            .map(|(n, _)| n)
-            .collect();
+        let placement = Arc::clone(self.placement());
+        for group in placement.groups() {
+            // Count hints only if the home replicas cannot form a quorum by themselves, even when
+            // all pending requests succeed.
+            let may_ack = |reply: &Reply<_>| *reply == ACKED || *reply == Reply::Pending;
+            let counted = self.home_replies.falls_short(group, self.level, may_ack);
 
-        for target in targets {
-            let existing = self.hints.sent_hints.iter().position(|h| h.target == target);
-            let to = match existing {
-                Some(i) if self.hints.sent_hints[i].counts_toward_quorum || !counted => continue,
-                // The quorum now depends on this hint, so tell its holder not to let it expire.
-                Some(i) => {
-                    let uncounted = self.hints.sent_hints.remove(i);
-                    self.hints.promoted_hints.push(uncounted);
-                    uncounted.holder
-                }
-                None => match self.choose_fallback(target, counted, reachability) {
-                    Some(to) => to,
-                    None => continue,
-                },
-            };
-            self.hints.sent_hints.push(WriteHint::sent(target, to, counted));
-            requests.push(WriteToSend::Hint { to, target, counted });
+            let stand_ins: Vec<NodeNum> = placement.stand_ins(group, self.level).collect();
+            for target in self.home_replies.missing_homes(group) {
+                requests.extend(self.send_hint(target, counted, &stand_ins, reachability));
+            }
         }
         requests
     }
 
-    /// Chooses the node that stores the hint for `target`.
+    /// Sends a hint for `target` to one of the `stand_ins`, unless one of them has it already.
+    fn send_hint(
+        &mut self,
+        target: NodeNum,
+        counted: bool,
+        stand_ins: &[NodeNum],
+        reachability: ReachabilityFn<'_>,
+    ) -> Option<WriteToSend> {
+        let is_same = |hint: &WriteHint| hint.target == target && stand_ins.contains(&hint.holder);
+        let to = match self.hints.sent_hints.iter().position(is_same) {
+            None => self.choose_fallback(stand_ins, counted, reachability)?,
+            Some(i) if self.hints.sent_hints[i].counts_toward_quorum || !counted => return None,
+            // The quorum now depends on this hint, so tell its holder not to let it expire.
+            Some(i) => {
+                let uncounted = self.hints.sent_hints.remove(i);
+                self.hints.promoted_hints.push(uncounted);
+                uncounted.holder
+            }
+        };
+
+        self.hints.sent_hints.push(WriteHint::sent(target, to, counted));
+        Some(WriteToSend::Hint { to, target, counted })
+    }
+
+    /// Chooses the node that stores a hint. There is a choice only at `one`.
     fn choose_fallback(
         &self,
-        target: NodeNum,
+        stand_ins: &[NodeNum],
         counted: bool,
         reachability: ReachabilityFn<'_>,
     ) -> Option<NodeNum> {
+        // Try a node that timed out recently only if the level depends on this hint.
+        let is_usable = |node: &NodeNum| match reachability(*node) {
+            _ if self.hints.has_refused(*node) => false,
+            Reachability::Reachable => true,
+            Reachability::Slow | Reachability::LastResort => counted,
+            Reachability::Disconnected => false,
+        };
+
         // Prefer a fallback that does not hold a hint for this write yet, because two hints on the
         // same node count as only one copy.
-        let busy = |n: NodeNum| self.hints.sent_hints.iter().any(|h| h.holder == n);
-        let free = self.fallbacks(reachability).find(|n| !busy(*n));
-
-        // While the slot moves, a new replica can stand in for an old one.
-        let gaining = || {
-            let is_free = |n: &NodeNum| {
-                !busy(*n)
-                    && !self.hints.has_refused(*n)
-                    && reachability(*n) == Reachability::Reachable
-            };
-            let is_needed = counted && self.placement().was_home(target);
-            let candidate = self.placement().gaining.iter().copied().find(is_free);
-            if is_needed { candidate } else { None }
-        };
-
-        // Try a node that timed out recently only if the quorum depends on this hint.
-        let last_resorts = || {
-            self.fallbacks_matching(|n| counted && reachability(n) != Reachability::Disconnected)
-        };
-        let free_last_resort = || last_resorts().find(|n| !busy(*n));
-
-        // A second hint on one node counts if the target of the first one acknowledges after all.
-        let shared = || self.fallbacks(reachability).chain(last_resorts()).next();
-        free.or_else(gaining).or_else(free_last_resort).or_else(shared)
+        let is_busy = |node| self.hints.sent_hints.iter().any(|hint| hint.holder == node);
+        let rank =
+            |node: &NodeNum| (is_busy(*node), reachability(*node) != Reachability::Reachable);
+        stand_ins.iter().copied().filter(is_usable).min_by_key(rank)
     }
 
     /// Handles a fallback's reply to `Hint`.
@@ -107,7 +104,7 @@ impl WriteMachine {
     }
 
     /// Handles a fallback that reports a newer hint too far in the future to restamp above it. It
-    /// counts as failed, so that another fallback or a suspected home replica can complete the quorum.
+    /// counts as failed, so that a suspected home replica can complete the quorum.
     pub fn on_fallback_too_far_ahead(
         &mut self,
         from: NodeNum,
@@ -147,30 +144,14 @@ impl WriteMachine {
         }
 
         let with_copy = || if self.has_acked(me) { Some(me) } else { self.acked().next() };
-        let holder = self.fallbacks(reachability).next().or_else(with_copy);
+        let is_usable = |node: &NodeNum| {
+            !self.hints.has_refused(*node) && reachability(*node) == Reachability::Reachable
+        };
+        let holder = self.placement().fallbacks.iter().copied().find(is_usable).or_else(with_copy);
         let Some(to) = holder else { return SmallVec::new() };
         missing
             .filter(|(n, _)| *n != to)
             .map(|(n, _)| WriteToSend::Hint { to, target: n, counted: false })
             .collect()
-    }
-
-    /// Returns the reachable fallbacks in order, without those that rejected a hint.
-    fn fallbacks<'a>(
-        &'a self,
-        reachability: ReachabilityFn<'a>,
-    ) -> impl Iterator<Item = NodeNum> + 'a {
-        self.fallbacks_matching(move |n| reachability(n) == Reachability::Reachable)
-    }
-
-    fn fallbacks_matching<'a>(
-        &'a self,
-        is_eligible: impl Fn(NodeNum) -> bool + 'a,
-    ) -> impl Iterator<Item = NodeNum> + 'a {
-        self.placement()
-            .fallbacks
-            .iter()
-            .copied()
-            .filter(move |n| !self.hints.has_refused(*n) && is_eligible(*n))
     }
 }

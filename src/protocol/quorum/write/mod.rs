@@ -25,18 +25,17 @@
 //! assert_eq!(write.state(), WriteState::Met);
 //! ```
 //!
-//! If a replica is down, the next node on the ring stores a *hint* in its place. When the write
-//! cannot reach W otherwise, that hint is *counted* toward the quorum. This is Dynamo's sloppy
-//! quorum. With the default of N = W = 2, for example, a write that cannot reach n2 succeeds once n1
-//! has the record and n3 has a hint. On more than three nodes, such a quorum may not overlap with
-//! a later one. A write that a majority of home replicas acknowledges is called *strict*.
+//! If a replica is down, a fallback stores a *hint* in its place. When the write cannot reach W
+//! otherwise, the hint of the [group](crate::topology::group)'s fallback is *counted* toward the
+//! quorum. This is Dynamo's sloppy quorum, limited to one fixed node. With the default of N = W = 2,
+//! for example, a write that cannot reach n2 succeeds once n1 has the record and n3 has a hint. A
+//! write that a majority of home replicas acknowledges is called *strict*.
 //!
 //! The newest timestamp wins, so a coordinator whose clock lags could lose against an earlier
 //! write. A home replica therefore reports a newer version (`Superseded`), and so does a fallback
 //! ([`crate::fallback`]). Once a quorum has replied, the coordinator *restamps* the write: it sends
-//! it once more, with a timestamp above all that they reported. On three nodes with two copies or
-//! three, any two quorums share a node, so even a sloppy write at `quorum` gets a higher version than
-//! every acknowledged one.
+//! it once more, with a timestamp above all that they reported. Any two majorities of the group
+//! share a node, so a write at `quorum` gets a higher version than every acknowledged one.
 //!
 //! Invariants:
 //! - Every copy that counts is on a disk, either at a home replica or as a counted hint for a home
@@ -70,7 +69,8 @@ use self::skipped::{SkippedReplicas, skip_last_resorts};
 use super::hints::{WriteHint, WriteHints};
 use super::replies::{QuorumState, Replies, Reply};
 use crate::quorum::ReachabilityFn;
-use crate::topology::ring::{Placement, WriteSet};
+use crate::topology::group::Group;
+use crate::topology::ring::Placement;
 
 /// A request that the driver must send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -271,16 +271,12 @@ impl WriteMachine {
         self.majority_replied = self.majority_replied && self.majority_replied_this_round();
         self.version = version;
         self.round = WriteRound::Restamped;
-        self.restart_round(|_, _| false, reachability)
+        self.restart_round(reachability)
     }
 
-    fn restart_round(
-        &mut self,
-        keep_reply: impl Fn(NodeNum, &Reply<WriteReply>) -> bool,
-        reachability: ReachabilityFn<'_>,
-    ) -> SmallVec<[WriteToSend; 4]> {
+    fn restart_round(&mut self, reachability: ReachabilityFn<'_>) -> SmallVec<[WriteToSend; 4]> {
         self.maybe_stored = self.maybe_stored();
-        self.home_replies.retain(keep_reply);
+        self.home_replies = Replies::new(Arc::clone(self.placement()));
         self.skipped = SkippedReplicas::default();
         self.hints = WriteHints::default();
         self.start(reachability)
@@ -317,21 +313,25 @@ impl WriteMachine {
     }
 
     /// Whether there are enough copies for the consistency level. `counts` selects the replies to
-    /// include, and `hint_counts` selects the hints. A write set is the key's home replicas, and
-    /// there is a second one only while the topology changes.
+    /// include, and `hint_counts` selects the hints. A slot has one group, and a second one only
+    /// while the topology changes.
     fn has_enough_copies(
         &self,
         counts: impl Fn(&Reply<WriteReply>) -> bool,
         hint_counts: impl Fn(&WriteHint) -> bool,
     ) -> bool {
-        let hints = |set: &WriteSet| {
-            self.hints.count_holders(
-                set,
-                |h| h.counts_toward_quorum && hint_counts(h),
-                |n| self.has_acked(n),
-            )
-        };
+        let hints = |group: Group<'_>| self.count_hints(group, &hint_counts);
         self.home_replies.meets_with(self.level, counts, hints)
+    }
+
+    /// Counts the fallbacks that stand in for home replicas of this group.
+    fn count_hints(&self, group: Group<'_>, counts: impl Fn(&WriteHint) -> bool) -> usize {
+        self.hints.count_holders(
+            group,
+            self.placement().stand_ins(group, self.level),
+            |hint| hint.counts_toward_quorum && counts(hint),
+            |node| self.has_acked(node),
+        )
     }
 
     fn has_acked(&self, node: NodeNum) -> bool {

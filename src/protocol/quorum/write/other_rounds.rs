@@ -39,19 +39,16 @@ impl WriteMachine {
         machine
     }
 
-    /// Sends the write to the replicas of a newer topology, under the same version. Earlier
-    /// acknowledgements still count, except those of `excluded`: these nodes may have lost the
-    /// write.
+    /// Sends the write to the replicas of a newer topology, under the same version.
+    ///
+    /// Earlier acknowledgements no longer count. A replica may have been replaced since, or may have
+    /// caught up on a newer version, which it must now report.
     pub fn switch_placement(
         &mut self,
         to: Arc<Placement>,
-        excluded: &[NodeNum],
         reachability: ReachabilityFn<'_>,
     ) -> SmallVec<[WriteToSend; 4]> {
-        self.home_replies.placement = Arc::clone(&to);
-        self.restart_round(
-            |n, reply| *reply == ACKED && to.is_home(n) && !excluded.contains(&n),
-            reachability,
-        )
+        self.home_replies.placement = to;
+        self.restart_round(reachability)
     }
 }

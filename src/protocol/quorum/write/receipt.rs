@@ -6,7 +6,7 @@ use a3_types::{Level, NodeNum, RecordSummary, ReplyError};
 
 use super::{ACKED, WriteMachine, WriteReply};
 use crate::quorum::replies::Reply;
-use crate::topology::ring::WriteSet;
+use crate::topology::group::Group;
 
 impl WriteMachine {
     /// Returns the home replicas that have the write on disk.
@@ -14,18 +14,13 @@ impl WriteMachine {
         self.home_replies.iter().filter(|(_, reply)| **reply == ACKED).map(|(n, _)| n)
     }
 
-    /// Returns how many copies count toward the quorum. With two write sets, this is the smaller
-    /// count.
+    /// Returns how many copies count toward the quorum. With two groups, this is the smaller count.
     pub fn copy_count(&self) -> usize {
-        let copies_in = |set: &WriteSet| {
-            let hints = self.hints.count_holders(
-                set,
-                |hint| hint.counts_toward_quorum && self.acknowledges(hint),
-                |n| self.has_acked(n),
-            );
-            hints + self.acked().filter(|node| set.contains(node)).count()
+        let copies_in = |group: Group<'_>| {
+            let hints = self.count_hints(group, |hint| self.acknowledges(hint));
+            hints + self.acked().filter(|node| group.homes.contains(node)).count()
         };
-        self.placement().write_sets.iter().map(copies_in).min().unwrap_or(0)
+        self.placement().groups().map(copies_in).min().unwrap_or(0)
     }
 
     /// Returns pairs of a home replica and the node that stores its hint. Home replicas that

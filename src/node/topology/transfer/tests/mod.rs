@@ -92,7 +92,12 @@ fn node(
 
     let replica = Replica::new(&parts);
     let consensus = TopologyConsensus::new(&parts);
-    (SlotTransfer::new(&parts, &consensus, move || replica.drain_older_epochs()), parts.routing)
+    (
+        SlotTransfer::new(&parts, &consensus, &Handoff::new(&parts), move || {
+            replica.drain_older_epochs()
+        }),
+        parts.routing,
+    )
 }
 
 fn page(entries: Vec<SlotEntry>) -> Result<PeerReply, PeerError> {
