@@ -3,34 +3,32 @@
 //!
 //! This phase begins once the recovered cluster has passed its checks. It sends requests for each
 //! key to each member, and treats any failure as a violation. It does so first with all members up,
-//! then while slots move away and back, and finally with one of at least three members down. No
-//! other faults are injected.
+//! then while slots move away and back, and finally with one of at least three members down, both
+//! before and during a topology change. No other faults are injected.
 //!
-//! Listings must be strict while all members are up, and at least covered while one is down.
+//! Listings must be strict while all members are up.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use a3_node::kv::request::{NewContent, Put};
 use a3_ports::Entropy;
-use a3_protocol::listing::Coverage;
 use a3_protocol::topology::change::TopologyRequest as Change;
 use a3_types::{Key, Level, Topology};
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until};
 
+use crate::changes::try_begin;
 use crate::clients::send_recorded;
 use crate::healing::WAIT_TIMEOUT;
 use crate::history::{Action, Conditional, Precondition, Request, Response};
 use crate::listing;
 use crate::runtime::SimRng;
-use crate::world::{Machine, World};
+use crate::world::World;
 
 /// How soon a node accepts writes after its clock was corrected.
 pub(crate) const CLOCK_CORRECTION_DELAY: Duration = Duration::from_secs(5);
 /// Fallbacks must take over immediately, because a member's connections break when it dies.
 const FAILOVER_DELAY: Duration = Duration::ZERO;
-/// How long the members may take to agree on a topology change.
-const CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
 const DELETE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause between two rounds of requests while slots move.
 const ROUND_INTERVAL: Duration = Duration::from_millis(50);
@@ -49,7 +47,7 @@ pub(crate) async fn run(world: &Arc<World>, clocks_corrected_at: Instant) -> Ver
     sleep_until(clocks_corrected_at + CLOCK_CORRECTION_DELAY).await;
     let mut prober = Prober { world, random: SimRng::new(world.seed, 45), count: 0 };
 
-    prober.probe_all_members("all members up", Coverage::Strict).await?;
+    prober.probe_all_members("all members up").await?;
     if world.changes_topology() {
         prober.while_slots_move().await?;
     }
@@ -64,18 +62,19 @@ struct Prober<'a> {
 
 impl Prober<'_> {
     /// Writes and reads each key at each member that is up, then lists the keys at one of them.
-    async fn probe_all_members(&mut self, situation: &str, required: Coverage) -> Verdict {
+    async fn probe_all_members(&mut self, situation: &str) -> Verdict {
         for key in self.world.keys() {
-            for index in self.members_up() {
+            for index in self.world.members_up() {
                 let text = self.text();
                 self.expect_success(index, key, Action::Put(text), situation).await?;
                 self.expect_success(index, key, Action::Get, situation).await?;
             }
         }
 
+        let are_all_up = self.world.members_up().len() == self.world.members().len();
         match listing::list(self.world, self.any_member(), PAGE_SIZE).await {
-            Some(coverage) if coverage >= required => Ok(()),
-            Some(coverage) => Err(format!("with {situation}, a listing was only {coverage:?}")),
+            Some(false) if are_all_up => Err(format!("with {situation}, a listing was not strict")),
+            Some(_) => Ok(()),
             None => Err(format!("with {situation}, a listing failed")),
         }
     }
@@ -110,7 +109,25 @@ impl Prober<'_> {
 
         self.world.crash(members[self.random.below(members.len() as u64) as usize]);
         sleep(FAILOVER_DELAY).await;
-        self.probe_all_members("one member down", Coverage::Covered).await
+        self.probe_all_members("one member down").await?;
+
+        if self.world.changes_topology() && self.begin_change_that_keeps_two_copies().await {
+            self.probe_all_members("one member down during a change").await?;
+        }
+        Ok(())
+    }
+
+    /// Starts a change after which the cluster still tolerates a dead member. Returns whether it
+    /// began, which it may not if conditional writes would suffer.
+    async fn begin_change_that_keeps_two_copies(&self) -> bool {
+        let Some(topology) = self.world.topology() else { return false };
+        let member = self.random.pick(&topology.members);
+        let change = match self.random.below(3) {
+            0 if topology.members.len() > 3 => Change::Leave(member.node),
+            1 => Change::Weight(member.node, member.weight + 1),
+            _ => Change::ReplicationFactor(if topology.rf == 2 { 3 } else { 2 }),
+        };
+        try_begin(self.world, self.any_member(), change).await
     }
 
     /// Moves slots away from some members and back. Meanwhile it reads all keys, and retries
@@ -124,7 +141,7 @@ impl Prober<'_> {
 
         let Some(topology) = self.world.topology() else { return Ok(()) };
         for (step, change) in self.away_and_back(&topology).into_iter().enumerate() {
-            if !self.try_begin(change).await {
+            if !try_begin(self.world, self.any_member(), change).await {
                 return Ok(());
             }
 
@@ -164,13 +181,6 @@ impl Prober<'_> {
             }
             None => Vec::new(),
         }
-    }
-
-    async fn try_begin(&self, change: Change) -> bool {
-        let Some((node, _)) = self.world.machines[self.any_member()].node() else { return false };
-        let result = timeout(CHANGE_TIMEOUT, node.begin_change(change.clone())).await;
-        self.world.trace.log(format_args!("{change:?} begins: {}", matches!(result, Ok(Ok(_)))));
-        matches!(result, Ok(Ok(_)))
     }
 
     /// Writes each key with an `Idempotency-Key`, and then writes a newer value.
@@ -226,14 +236,7 @@ impl Prober<'_> {
         format!("a{}", self.count)
     }
 
-    fn members_up(&self) -> Vec<usize> {
-        let serves = |machine: &Machine| self.world.is_member(machine) && machine.node().is_some();
-        (0..self.world.machines.len())
-            .filter(|index| serves(&self.world.machines[*index]))
-            .collect()
-    }
-
     fn any_member(&self) -> usize {
-        *self.random.pick(&self.members_up())
+        *self.random.pick(&self.world.members_up())
     }
 }

@@ -89,6 +89,12 @@ impl World {
         self.machines.iter().filter(|machine| self.is_member(machine)).collect()
     }
 
+    /// Returns the indexes of the members that are running.
+    pub(crate) fn members_up(&self) -> Vec<usize> {
+        let is_up = |machine: &Machine| self.is_member(machine) && machine.node().is_some();
+        (0..self.machines.len()).filter(|index| is_up(&self.machines[*index])).collect()
+    }
+
     /// Returns the machines that could join: those that are down and are not members.
     pub(crate) fn idle_spares(&self) -> Vec<&Machine> {
         let members = self.members();
@@ -163,6 +169,14 @@ pub(crate) async fn run(world: Arc<World>, deadline: Instant) {
     if world.topology().map(|topology| topology.epoch) > initial_epoch {
         world.history.count("change: the epoch advanced");
     }
+}
+
+/// Asks the machine with this index to start a change. Returns whether it began.
+pub(crate) async fn try_begin(world: &World, index: usize, change: TopologyRequest) -> bool {
+    let Some((node, _)) = world.machines[index].node() else { return false };
+    let result = timeout(CHANGE_TIMEOUT, node.begin_change(change.clone())).await;
+    world.trace.log(format_args!("{change:?} begins: {}", matches!(result, Ok(Ok(_)))));
+    matches!(result, Ok(Ok(_)))
 }
 
 /// Tallies a change of the replication factor if one has completed since the last call.

@@ -110,6 +110,7 @@ async fn export(world: &World, index: usize) -> Vec<ExportLine> {
         limit: 100,
         values: true,
         partial: false,
+        level: Level::Quorum,
     };
 
     let result =

@@ -6,8 +6,7 @@ use std::time::Duration;
 
 use a3_node::listing::{KeyPage, ListRequest};
 use a3_ports::{Entropy, Spawn};
-use a3_protocol::listing::Coverage;
-use a3_types::{Key, Version};
+use a3_types::{Key, Level, Version};
 use bytes::Bytes;
 use futures_util::FutureExt;
 use tokio::sync::oneshot;
@@ -27,8 +26,8 @@ pub(crate) struct List {
     pub(crate) started_at: u64,
     /// When the last page arrived.
     pub(crate) finished_at: Instant,
-    /// The weakest coverage that any page reported.
-    pub(crate) coverage: Coverage,
+    /// Whether no page relied on a fallback.
+    pub(crate) is_strict: bool,
     /// The keys in the order in which they were returned.
     pub(crate) listed: Vec<(Key, Option<Version>)>,
 }
@@ -36,13 +35,19 @@ pub(crate) struct List {
 /// Omits the times, because an `Instant` prints differently in every run.
 impl fmt::Debug for List {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:?} {:?}", self.coverage, self.listed)
+        write!(f, "{} {:?}", self.kind(), self.listed)
+    }
+}
+
+impl List {
+    fn kind(&self) -> &'static str {
+        if self.is_strict { "strict" } else { "sloppy" }
     }
 }
 
 /// Decided by a separate random stream, so that this client does not affect other runs.
 pub(crate) fn is_enabled(seed: u64) -> bool {
-    SimRng::new(seed, 4).below(8) == 0
+    SimRng::new(seed, 4).below(4) == 0
 }
 
 /// Lists at random nodes until the storm ends.
@@ -56,19 +61,19 @@ pub(crate) async fn client(world: Arc<World>, deadline: Instant) {
     }
 }
 
-/// Lists all keys at one node and records the result for `checks::listing`. Returns the coverage,
-/// or `None` if the listing failed.
-pub(crate) async fn list(world: &World, index: usize, limit: usize) -> Option<Coverage> {
+/// Lists all keys at one node and records the result for `checks::listing`. Returns whether the
+/// listing was strict, or `None` if it failed.
+pub(crate) async fn list(world: &World, index: usize, limit: usize) -> Option<bool> {
     let machine = &world.machines[index];
     let started_at = world.tick();
     world.trace.log(format_args!("a client lists at {}, {limit} keys per page", machine.socket));
 
-    let mut coverage = Coverage::Strict;
+    let mut is_strict = true;
     let mut listed = Vec::new();
     let mut from = Bytes::new();
     loop {
         let page = read_page(world, machine, from.clone(), limit).await?;
-        coverage = coverage.min(coverage_of(&page));
+        is_strict &= page.strict;
         for item in page.items {
             listed.push((item.key, item.outline.map(|outline| outline.version)));
         }
@@ -81,11 +86,11 @@ pub(crate) async fn list(world: &World, index: usize, limit: usize) -> Option<Co
         from = next;
     }
 
-    let list = List { started_at, finished_at: Instant::now(), coverage, listed };
+    let list = List { started_at, finished_at: Instant::now(), is_strict, listed };
     world.trace.log(format_args!("{} listed: {list:?}", machine.socket));
-    world.history.count(&format!("list: {coverage:?}"));
+    world.history.count(&format!("list: {}", list.kind()));
     world.lists.lock().push(list);
-    Some(coverage)
+    Some(is_strict)
 }
 
 async fn read_page(world: &World, machine: &Machine, from: Bytes, limit: usize) -> Option<KeyPage> {
@@ -97,6 +102,7 @@ async fn read_page(world: &World, machine: &Machine, from: Bytes, limit: usize) 
         limit,
         values: false,
         partial: false,
+        level: Level::Quorum,
     };
 
     let deadline = Instant::now() + TIMEOUT;
@@ -117,12 +123,4 @@ async fn read_page(world: &World, machine: &Machine, from: Bytes, limit: usize) 
         None => world.history.count("list: died"),
     }
     None
-}
-
-fn coverage_of(page: &KeyPage) -> Coverage {
-    match (page.strict, page.covered) {
-        (true, _) => Coverage::Strict,
-        (false, true) => Coverage::Covered,
-        (false, false) => Coverage::Partial,
-    }
 }

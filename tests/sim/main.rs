@@ -29,6 +29,7 @@ mod hybrid_clocks;
 mod idempotency;
 mod imports;
 mod lagging_members;
+mod late_hints;
 mod listing;
 mod network;
 mod network_profile;
@@ -105,7 +106,10 @@ const REQUIRED_EVENTS: &[&str] = &[
     "linearizable write: clock skew",
     "plain write: written, not strict",
     "plain read: read, not strict",
-    "three nodes: sloppy requests were checked",
+    "overlap: checked with three nodes",
+    "overlap: checked with more than three nodes",
+    "overlap: checked through topology changes",
+    "availability: one member down during a change",
     "counters: added",
     "counters: merged",
     "counters: out of range",
@@ -118,8 +122,8 @@ const REQUIRED_EVENTS: &[&str] = &[
     "tokens: revoked",
     "tokens: a revocation failed",
     "tokens: a node waited for the list",
-    "list: Strict",
-    "list: Covered",
+    "list: strict",
+    "list: sloppy",
     "watch: reported changes",
     "watch: moved",
     "watch: cursor expired",
@@ -131,6 +135,8 @@ const REQUIRED_EVENTS: &[&str] = &[
     "change: new zone",
     "change: replication factor 5 to 3",
     "change: replication factor 3 to 1",
+    "late hints: the group changed",
+    "late hints: a dead replica was removed",
     "succession: a live member was replaced",
     "succession: the replaced instance received requests",
     "rollback: a disk was rolled back",
@@ -269,6 +275,10 @@ async fn run_phases_after_recovery(world: &Arc<World>, clocks_corrected_at: Inst
         full_disks::run(world, clocks_corrected_at).await?;
         recover_and_check(world).await?;
     }
+    if late_hints::is_enabled(world) {
+        late_hints::run(world, clocks_corrected_at).await?;
+        recover_and_check(world).await?;
+    }
     if availability::is_enabled(world) {
         availability::run(world, clocks_corrected_at).await?;
         recover_and_check(world).await?;
@@ -302,6 +312,7 @@ fn seed_filter() -> fn(u64) -> bool {
         Ok("counters") => |seed| counters::is_enabled(&world(seed)),
         Ok("crowds") => |seed| world(seed).has_contention(),
         Ok("full") => |seed| full_disks::is_enabled(&world(seed)),
+        Ok("hints") => |seed| late_hints::is_enabled(&world(seed)),
         Ok("purges") => |seed| world(seed).grace.is_some(),
         Ok("rivals") => |seed| faults::has_rival_proposers(&world(seed)),
         Ok("sites") => |seed| sites::is_enabled(&world(seed)),
@@ -313,8 +324,8 @@ fn seed_filter() -> fn(u64) -> bool {
         Ok("watches") => watch::is_enabled,
         Ok(other) => panic!(
             "unknown SIM_ONLY={other}; expected aging, availability, batches, changes, clocks, \
-             counters, crowds, full, imports, listings, operator, purges, rivals, sickness, sites, \
-             succession, tokens or watches"
+             counters, crowds, full, hints, imports, listings, operator, purges, rivals, sickness, \
+             sites, succession, tokens or watches"
         ),
         Err(_) => |_| true,
     }

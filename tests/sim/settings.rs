@@ -64,6 +64,10 @@ impl Settings {
         let rf = initial_rf(seed).unwrap_or(*random.pick(&[1, 2, 2, 3, 3, 3, 5]));
         let founders = random.between(u64::from(rf.max(2)), 5) as u16;
         let linearizable_per_mille = *random.pick(&[0, 1000, 1000, 500, 800, 900]);
+        let (rf, founders, linearizable_per_mille) = match large_cluster(seed) {
+            Some((rf, founders)) => (rf, founders, 0),
+            None => (rf, founders, linearizable_per_mille),
+        };
 
         // Purges use their own random stream so that they do not affect the other runs.
         let purging = SimRng::new(seed, 3);
@@ -147,6 +151,14 @@ impl Settings {
             random: SimRng::new(ORDINARY_SEED, 0),
         }
     }
+}
+
+/// Returns the copies and members of a run with only plain requests, in which most nodes are outside
+/// a key's group. This has its own random stream so that it does not affect the other runs.
+fn large_cluster(seed: u64) -> Option<(u8, u16)> {
+    let random = SimRng::new(seed, 92);
+    let is_enabled = random.below(8) == 0 && !operator::is_enabled(seed);
+    is_enabled.then(|| (*random.pick(&[2, 2, 3, 4]), random.between(5, 7) as u16))
 }
 
 impl fmt::Display for Settings {

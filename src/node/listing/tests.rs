@@ -132,6 +132,7 @@ impl Cluster {
             limit: 100,
             values: false,
             partial,
+            level: Level::Quorum,
         };
         let page =
             self.lister(ONE).list_page(request, Instant::now() + Duration::from_secs(1)).await?;

@@ -168,6 +168,7 @@ async fn empty_page_waits_for_slow_nodes_but_not_for_silent_ones() {
             limit: 10,
             values: false,
             partial: false,
+            level: Level::Quorum,
         };
         let deadline = Deadline { at: default_deadline(&cluster, FALLBACK), patience: PATIENCE };
         cluster.node(FALLBACK).list(request, deadline).await

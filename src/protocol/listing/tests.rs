@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use a3_types::{
-    Hlc, NodeNum, PendingChange, RecordInfo, ScanPage, ScanRequest, Slot, SlotSet, TopologyChange,
-    Version, WriterId,
+    Hlc, Level, NodeNum, PendingChange, RecordInfo, ScanPage, ScanRequest, Slot, SlotSet,
+    TopologyChange, Version, WriterId,
 };
 use proptest::prelude::*;
 
@@ -71,6 +71,7 @@ pub(super) fn request(prefix: &str, delimiter: &str, limit: usize) -> ListReques
         limit,
         values: false,
         partial: false,
+        level: Level::Quorum,
     }
 }
 

@@ -1,15 +1,14 @@
-//! Checks that a strict or covered listing contains every key known to exist before it began, at
-//! that version or a newer one, unless a later write removed the key. No listing may contain a
-//! version that never existed.
+//! Checks that a listing contains every key known to exist before it began, at that version or a
+//! newer one, unless a later write removed the key. No listing may contain a version that never
+//! existed.
 //!
-//! A node could pass this check by marking every page as partial, so `availability` checks the
-//! coverage that a healthy cluster reports.
-
-use a3_protocol::listing::Coverage;
+//! A key is known to exist once any write but one at `one` has been acknowledged. If a disk has lost
+//! data, only strict requests count.
 
 use super::Verdict;
 use super::events::Event;
-use super::order::observed_version;
+use super::order::{acknowledged_version, are_disks_intact, observed_version};
+use crate::history::Operation;
 use crate::listing::List;
 use crate::violation::{Violation, When};
 use crate::world::World;
@@ -39,15 +38,16 @@ fn check_listing(world: &World, events: &[Event<'_>], list: &List) -> Result<(),
         }
     }
 
-    if list.coverage == Coverage::Partial {
-        return Ok(());
-    }
+    let counts_sloppy_writes = are_disks_intact(world);
+    let known_version = |op: &Operation| {
+        observed_version(op).max(acknowledged_version(op).filter(|_| counts_sloppy_writes))
+    };
     for key in world.keys() {
         let listed = list.listed.iter().find(|(k, _)| k == key).and_then(|(_, version)| *version);
         let for_key =
             events.iter().filter(|e| e.operation.key() == key && e.finished_at < list.started_at);
         let newest_observed = for_key
-            .filter_map(|e| Some((observed_version(e.operation)?, e.operation)))
+            .filter_map(|e| Some((known_version(e.operation)?, e.operation)))
             .max_by_key(|(v, _)| *v);
         let Some((version, operation)) = newest_observed else { continue };
 

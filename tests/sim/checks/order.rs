@@ -3,8 +3,8 @@
 //!
 //! A strict request must see or supersede every version that was observed before it began. The
 //! strict requests are linearizable and conditional ones, reads that relied only on home replicas,
-//! and writes that a majority of the home replicas acknowledged. On three nodes, even a sloppy read
-//! or write must see or supersede every acknowledged write.
+//! and writes that a majority of the home replicas acknowledged. Unless a disk has lost data, even a
+//! sloppy read or write must see or supersede every acknowledged write.
 
 use std::collections::BTreeMap;
 
@@ -97,32 +97,40 @@ fn versions_follow_real_time(events: &[Event<'_>]) -> Verdict {
     }
 }
 
-/// Checks that three nodes never read or write below an acknowledged version, unless either request
-/// used `one`. This assumes that no disk loses data and that the topology does not change.
+/// Returns the version of an acknowledged write, unless it used `one`.
+pub(super) fn acknowledged_version(op: &Operation) -> Option<Version> {
+    op.receipt().filter(|_| op.request.level != Level::One).map(|receipt| receipt.version)
+}
+
+/// Whether the assumption holds under which any two quorums overlap: no disk has lost data.
+pub(super) fn are_disks_intact(world: &World) -> bool {
+    world.lost_at.lock().is_none() && !rollback::is_enabled(world)
+}
+
+/// Checks that no request reads or writes below an acknowledged version, unless either used `one`.
 pub(super) fn sloppy_quorums_overlap(world: &World, events: &[Event<'_>]) -> Verdict {
-    let has_three_fixed_members = world.machines.len() == 3 && !world.changes_topology();
-    let has_lost_data = world.lost_at.lock().is_some() || rollback::is_enabled(world);
-    if !has_three_fixed_members || world.rf < 2 || has_lost_data {
+    if !are_disks_intact(world) {
         return Ok(());
     }
-    world.history.count("three nodes: sloppy requests were checked");
+    world.history.count(match world.machines.len() {
+        _ if world.changes_topology() => "overlap: checked through topology changes",
+        1..3 => "overlap: checked with fewer than three nodes",
+        3 => "overlap: checked with three nodes",
+        _ => "overlap: checked with more than three nodes",
+    });
 
-    let acknowledged = |op: &Operation| {
-        op.receipt().filter(|_| op.request.level != Level::One).map(|receipt| receipt.version)
-    };
     let reflects = |op: &Operation, version| match op.response {
         Response::Found { version: found, .. } if op.request.level != Level::One => {
             found.or(op.purged_tombstone) >= Some(version)
         }
-        _ => acknowledged(op).is_none_or(|written| written > version),
+        _ => acknowledged_version(op).is_none_or(|written| written > version),
     };
-    match find_missed_version(events, acknowledged, reflects) {
+    match find_missed_version(events, acknowledged_version, reflects) {
         Some((_, earlier, later)) if later.receipt().is_some() => {
             Err(missed_version(earlier, later))
         }
         Some((_, write, read)) => {
-            let explanation =
-                "a read missed an acknowledged write, although there are only three nodes";
+            let explanation = "a read missed an acknowledged write";
             Err(Violation::new("quorum overlap", explanation).shown_by([write, read]))
         }
         None => Ok(()),

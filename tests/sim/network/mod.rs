@@ -54,6 +54,8 @@ struct State {
     hung: BTreeMap<Socket, Instant>,
     /// A node behind a firewall, which can call its peers but cannot be called.
     firewalled: Option<Socket>,
+    /// Whether the messages of hinted handoff are lost, while all others pass.
+    holds_handoff: bool,
     profile: NetworkProfile,
     /// If set, the script decides the fate of every message, and nothing is left to chance.
     script: Option<NetworkScript>,
@@ -141,6 +143,15 @@ impl Network {
 
     pub(crate) fn set_firewall(&self, socket: Option<Socket>) {
         self.state.lock().firewalled = socket;
+    }
+
+    pub(crate) fn hold_handoff(&self, holds: bool) {
+        self.trace.log(if holds {
+            "hinted handoff is held back"
+        } else {
+            "hinted handoff resumes"
+        });
+        self.state.lock().holds_handoff = holds;
     }
 
     /// Like [`Self::transmit`], but also applies the firewall, which only blocks requests.

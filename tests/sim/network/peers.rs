@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use a3_ports::{
-    Deliveries, Delivery, Destination, Header, PeerError, PeerReply, PeerRequest, Peers,
+    CallKind, Deliveries, Delivery, Destination, Header, PeerError, PeerReply, PeerRequest, Peers,
     ReplicaCall, ReplyTo, Spawn,
 };
 use a3_types::{InstanceId, NodeNum, PurgeStep};
@@ -83,6 +83,10 @@ impl Peers for SimPeers {
     fn send(&self, to: NodeNum, call: ReplicaCall, reply_to: ReplyTo) {
         if !self.process.is_alive() {
             return;
+        }
+
+        if call.kind == CallKind::Handoff && self.network.state.lock().holds_handoff {
+            return reply_to.send(Err(PeerError::Lost));
         }
 
         if to == self.me {

@@ -1,10 +1,11 @@
-//! The three disks, reduced to one key, and the rules by which they answer and hand off hints.
+//! The disks, reduced to one key, and the rules by which they answer and hand off hints.
 
 use a3_types::{Hlc, NodeNum, Record, RecordSummary, ReplicaReply, Version};
 
-use super::Shortcut;
+use super::{NODES, Shortcut};
 use crate::fallback::reply_to_hint;
 use crate::quorum::testing::{record, version};
+use crate::repair::handoff::is_rerouted;
 use crate::topology::ring::Placement;
 
 /// A record in brief. The higher timestamp wins, and then the higher writer.
@@ -33,36 +34,45 @@ impl Entry {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) enum Place {
     Row(NodeNum),
-    /// A hint on the only fallback, for this home replica.
-    HintFor(NodeNum),
+    Hint { holder: NodeNum, target: NodeNum },
 }
 
 impl Place {
-    pub(super) fn all(placement: &Placement) -> impl Iterator<Item = Self> {
-        let homes = placement.home_replicas();
-        let mut places: Vec<Self> = homes.iter().copied().map(Self::Row).collect();
-        if !placement.fallbacks.is_empty() {
-            places.extend(homes.into_iter().map(Self::HintFor));
+    /// Returns the places that a request can see. A hint outside the group matters only once it has
+    /// been delivered, and then it is a row.
+    pub(super) fn all(placement: &Placement) -> Vec<Self> {
+        let mut places: Vec<Self> = placement.home_replicas().into_iter().map(Self::Row).collect();
+        for group in placement.groups() {
+            let Some(holder) = group.fallback else { continue };
+            places.extend(group.homes.iter().map(|&target| Self::Hint { holder, target }));
         }
-        places.into_iter()
+        places
     }
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct Disks {
-    rows: [Option<Entry>; 3],
-    hints: [Option<Entry>; 3],
-    /// The fallback's handoff floor in memory.
+struct Disk {
+    row: Option<Entry>,
+    /// The hints for each target.
+    hints: [Option<Entry>; NODES.len()],
+    /// The handoff floor in memory.
     handoff_floor: u8,
-    /// What a restart of the fallback would leave of its floor.
+    /// What a restart would leave of the floor.
     saved_floor: u8,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) struct Disks([Disk; NODES.len()]);
+
+fn index(node: NodeNum) -> usize {
+    usize::from(node.0) - 1
 }
 
 impl Disks {
     fn at(&mut self, place: Place) -> &mut Option<Entry> {
         match place {
-            Place::Row(node) => &mut self.rows[usize::from(node.0) - 1],
-            Place::HintFor(node) => &mut self.hints[usize::from(node.0) - 1],
+            Place::Row(node) => &mut self.0[index(node)].row,
+            Place::Hint { holder, target } => &mut self.0[index(holder)].hints[index(target)],
         }
     }
 
@@ -70,8 +80,10 @@ impl Disks {
         *self.at(place)
     }
 
-    pub(super) fn newest_hint(self) -> Option<Entry> {
-        self.hints.into_iter().max().flatten()
+    /// Returns what a node replies as a fallback: the newest of its row and its hints.
+    pub(super) fn newest_copy(self, node: NodeNum) -> Option<Entry> {
+        let disk = self.0[index(node)];
+        disk.hints.into_iter().max().flatten().max(disk.row)
     }
 
     /// Keeps the newer copy, and returns the one that was there.
@@ -81,57 +93,85 @@ impl Disks {
         before
     }
 
-    pub(super) fn replace_entries(&mut self, replace: impl Fn(Entry) -> Entry) {
-        for copy in self.rows.iter_mut().chain(&mut self.hints).flatten() {
-            *copy = replace(*copy);
+    /// Drops the rows of the nodes that are not home replicas.
+    pub(super) fn drop_moved_rows(&mut self, placement: &Placement) {
+        for node in NODES.into_iter().filter(|node| !placement.is_home(*node)) {
+            *self.at(Place::Row(node)) = None;
         }
     }
 
-    /// Delivers a hint, or deletes it if its target has it.
-    pub(super) fn hand_off(&mut self, target: NodeNum, hint: Entry, shortcut: Option<Shortcut>) {
-        if self.store(Place::Row(target), hint) < Some(hint) {
+    pub(super) fn replace_entries(&mut self, replace: impl Fn(Entry) -> Entry) {
+        for disk in &mut self.0 {
+            for copy in disk.hints.iter_mut().chain([&mut disk.row]).flatten() {
+                *copy = replace(*copy);
+            }
+        }
+    }
+
+    /// Delivers a hint, or deletes it once it has been delivered. The copies of a rerouted hint need
+    /// no step of their own, because every record may land anywhere.
+    pub(super) fn hand_off(
+        &mut self,
+        hint: Place,
+        placement: &Placement,
+        shortcut: Option<Shortcut>,
+    ) {
+        let (Place::Hint { holder, target }, Some(copy)) = (hint, self.get(hint)) else { return };
+        let is_delivered = if placement.remains_home(target) {
+            self.store(Place::Row(target), copy) >= Some(copy)
+        } else {
+            is_rerouted(placement, target, |node| self.get(Place::Row(node)) >= Some(copy))
+        };
+        if !is_delivered {
             return;
         }
 
-        *self.at(Place::HintFor(target)) = None;
-        self.handoff_floor = self.handoff_floor.max(hint.timestamp);
+        *self.at(hint) = None;
+        let disk = &mut self.0[index(holder)];
+        disk.handoff_floor = disk.handoff_floor.max(copy.timestamp);
         if !matches!(shortcut, Some(Shortcut::FloorInMemory | Shortcut::FloorSavedLater)) {
-            self.save_floor();
+            self.save_floor(holder);
         }
     }
 
-    pub(super) fn save_floor(&mut self) {
-        self.saved_floor = self.handoff_floor;
+    pub(super) fn save_floor(&mut self, node: NodeNum) {
+        let disk = &mut self.0[index(node)];
+        disk.saved_floor = disk.handoff_floor;
     }
 
     /// The floor becomes the clock reservation, which is at least `reserved`.
-    pub(super) fn restart_fallback(&mut self, reserved: u8) {
-        self.saved_floor = self.saved_floor.max(reserved);
-        self.handoff_floor = self.saved_floor;
+    pub(super) fn restart(&mut self, node: NodeNum, reserved: u8) {
+        let disk = &mut self.0[index(node)];
+        disk.saved_floor = disk.saved_floor.max(reserved);
+        disk.handoff_floor = disk.saved_floor;
     }
 
-    /// Reads ignore the floor, so forgetting it merges worlds that a read cannot tell apart.
-    pub(super) fn forget_floor(&mut self) {
-        self.handoff_floor = 0;
-        self.saved_floor = 0;
+    /// Reads ignore the floors, so forgetting them merges worlds that a read cannot tell apart.
+    pub(super) fn forget_floors(&mut self) {
+        for disk in &mut self.0 {
+            disk.handoff_floor = 0;
+            disk.saved_floor = 0;
+        }
     }
 
     pub(super) fn reply_to_hint(
         self,
+        holder: NodeNum,
         target: NodeNum,
         copy: Entry,
         shortcut: Option<Shortcut>,
     ) -> ReplicaReply {
+        let disk = self.0[index(holder)];
         let hints: Vec<Version> = match shortcut {
             Some(Shortcut::SameTargetOnly) => {
-                self.get(Place::HintFor(target)).into_iter().map(Entry::version).collect()
+                disk.hints[index(target)].into_iter().map(Entry::version).collect()
             }
-            _ => self.hints.into_iter().flatten().map(Entry::version).collect(),
+            _ => disk.hints.into_iter().flatten().map(Entry::version).collect(),
         };
         let floor = match shortcut {
             Some(Shortcut::NoFloor | Shortcut::FallbackFirst) => 0,
-            Some(Shortcut::EqualTimestampPasses) if self.handoff_floor == copy.timestamp => 0,
-            _ => self.handoff_floor,
+            Some(Shortcut::EqualTimestampPasses) if disk.handoff_floor == copy.timestamp => 0,
+            _ => disk.handoff_floor,
         };
         reply_to_hint(copy.version(), &hints, Hlc(floor.into()))
     }

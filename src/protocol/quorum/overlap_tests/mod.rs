@@ -1,4 +1,4 @@
-//! An exhaustive test of the promises for three nodes: no read returns a version below an
+//! An exhaustive test of the promise, on three to five nodes: no read returns a version below an
 //! acknowledged one, and no later write is acknowledged with such a version.
 //!
 //! Two writes and then a read run on the real state machines. The search tries every order of their
@@ -9,7 +9,10 @@
 //! A write is executed and answered in one step, because one whose reply is lost can land afterward
 //! instead. The home replicas are interchangeable, so the read prefers n1.
 //!
-//! Each promise has a search of its own, which keeps both small. A read sees only which disks a write
+//! A topology change may begin and end between any two operations. Requests that span epochs are left
+//! to the simulator.
+//!
+//! Reads and writes each have a search of their own, which keeps both small. A read sees only which disks a write
 //! has reached, so its search needs no restarts, and its writes suspect no node.
 
 mod disks;
@@ -25,10 +28,26 @@ use xxhash_rust::xxh3::Xxh3DefaultBuilder;
 use self::disks::Entry;
 use self::world::World;
 use super::Reachability;
-use super::testing::{n, placement};
+use super::testing::{n, placement, with_groups};
 use crate::topology::ring::Placement;
 
-const NODES: [NodeNum; 3] = [NodeNum(1), NodeNum(2), NodeNum(3)];
+const NODES: [NodeNum; 5] = [NodeNum(1), NodeNum(2), NodeNum(3), NodeNum(4), NodeNum(5)];
+
+/// The home replicas of a group, and its fallback.
+type Group = (&'static [u16], Option<u16>);
+
+/// The groups before and after each kind of topology change.
+const CHANGES: [[Group; 2]; 6] = [
+    NEW_FALLBACK,
+    // A replica moves: to a node outside the group, or by trading places with the fallback.
+    [(&[1, 2], Some(3)), (&[1, 4], Some(5))],
+    [(&[1, 2], Some(3)), (&[1, 4], Some(3))],
+    [(&[1, 2], Some(3)), (&[1, 3], Some(2))],
+    // The replication factor changes.
+    [(&[1, 2], Some(3)), (&[1, 2, 3], None)],
+    [(&[1, 2, 3], None), (&[1, 2], Some(4))],
+];
+const NEW_FALLBACK: [Group; 2] = [(&[1, 2], Some(3)), (&[1, 2], Some(4))];
 
 /// What the failure detector of a coordinator says. It suspects at most one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -41,8 +60,8 @@ enum Suspicion {
 
 impl Suspicion {
     /// Returns each of these suspicions of each node, and the absence of any.
-    fn of_any_node(kinds: &[fn(NodeNum) -> Self]) -> Vec<Self> {
-        let suspicions = kinds.iter().flat_map(|kind| NODES.map(kind));
+    fn of_any_node(members: usize, kinds: &[fn(NodeNum) -> Self]) -> Vec<Self> {
+        let suspicions = kinds.iter().flat_map(|kind| NODES[..members].iter().copied().map(kind));
         suspicions.chain([Self::None]).collect()
     }
 
@@ -56,7 +75,7 @@ impl Suspicion {
     }
 }
 
-/// A tempting simplification of the rule for writes. Each one loses a write.
+/// A tempting simplification of the rules. Each one loses a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Shortcut {
     /// The fallback forgets a hint once it is delivered.
@@ -72,11 +91,14 @@ enum Shortcut {
     FallbackFirst,
     /// One reply with a newer version is enough, once the other nodes have timed out.
     RestampBeforeQuorum,
+    /// The home replicas do not catch up if only the fallback changes.
+    NoCatchUp,
 }
 
 #[derive(Clone)]
 struct Search {
-    placement: Arc<Placement>,
+    /// The key's placement in each epoch.
+    placements: Vec<Arc<Placement>>,
     write_suspicions: Vec<Suspicion>,
     /// Without any, no read follows the writes.
     read_suspicions: Vec<Suspicion>,
@@ -87,10 +109,9 @@ struct Search {
 }
 
 impl Search {
-    fn for_reads(copies: usize, read_suspicions: Vec<Suspicion>) -> Self {
-        let (homes, fallbacks) = [1, 2, 3].split_at(copies);
+    fn for_reads(placements: Vec<Arc<Placement>>, read_suspicions: Vec<Suspicion>) -> Self {
         Self {
-            placement: placement(&[homes], fallbacks),
+            placements,
             write_suspicions: vec![Suspicion::None],
             read_suspicions,
             includes_failed_writes: false,
@@ -99,18 +120,18 @@ impl Search {
         }
     }
 
-    fn for_writes(copies: usize) -> Self {
-        Self { reservations_at_restart: vec![0], ..Self::for_reads(copies, Vec::new()) }
+    fn for_writes(placements: Vec<Arc<Placement>>) -> Self {
+        Self { reservations_at_restart: vec![0], ..Self::for_reads(placements, Vec::new()) }
     }
 
-    /// Visits every world. Returns the number of finished reads, or a world that has lost a write.
+    /// Visits every world. Returns the number of finished reads, or one that breaks the promise.
     fn run(&self, start: World) -> Result<usize, Box<World>> {
         let mut visited = BTreeSet::new();
         let mut unexplored = vec![start];
         let mut finished_reads = 0;
 
         while let Some(world) = unexplored.pop() {
-            if world.has_lost_write {
+            if world.breaks_promise() {
                 return Err(Box::new(world));
             }
             if world.check_read() {
@@ -129,6 +150,17 @@ impl Search {
     }
 }
 
+/// Returns the only placement of a cluster whose topology does not change.
+fn cluster(members: usize, copies: usize) -> Vec<Arc<Placement>> {
+    let (homes, fallbacks) = [1, 2, 3, 4, 5][..members].split_at(copies);
+    vec![placement(&[homes], fallbacks)]
+}
+
+/// Returns the placements before, during and after a change that ends in the group `last`.
+fn change([old, new]: [Group; 2], last: Group) -> Vec<Arc<Placement>> {
+    [with_groups(&[old]), with_groups(&[old, new]), with_groups(&[last])].map(Arc::new).to_vec()
+}
+
 /// The first write. It wins a tie, because its writer number is higher than the second one's.
 fn put(timestamp: u8) -> Entry {
     Entry { timestamp, writer: 2, is_tombstone: false }
@@ -143,15 +175,27 @@ const LEFTOVER: Entry = Entry { timestamp: 3, writer: 3, is_tombstone: false };
 
 #[test]
 fn read_of_two_copies_sees_a_put_and_then_a_delete() {
-    let search = Search::for_reads(2, vec![Suspicion::None, Suspicion::Slow(n(2))]);
+    let search = Search::for_reads(cluster(5, 2), vec![Suspicion::None, Suspicion::Slow(n(2))]);
 
-    assert!(search.run(World::new([put(1), delete(2)], None)).unwrap() > 0);
+    assert!(search.run(World::new(&[put(1), delete(2)], None)).unwrap() > 0);
+}
+
+#[test]
+fn read_sees_a_write_on_four_and_five_nodes() {
+    for (members, copies) in [(4, 2), (4, 3), (5, 3)] {
+        let suspicions = Suspicion::of_any_node(members, &[Suspicion::Disconnected]);
+        let search = Search::for_reads(cluster(members, copies), suspicions);
+
+        assert!(search.run(World::new(&[put(1)], None)).unwrap() > 0);
+    }
 }
 
 #[test]
 fn later_write_wins_although_its_clock_is_behind() {
-    Search::for_writes(2).run(World::new([put(5), delete(1)], None)).unwrap();
-    Search::for_writes(3).run(World::new([put(5), delete(1)], Some(LEFTOVER))).unwrap();
+    let writes = [put(5), delete(1)];
+
+    Search::for_writes(cluster(4, 2)).run(World::new(&writes, None)).unwrap();
+    Search::for_writes(cluster(5, 3)).run(World::new(&writes, Some(LEFTOVER))).unwrap();
 }
 
 #[test]
@@ -165,12 +209,31 @@ fn each_shortcut_loses_a_write() {
         (Shortcut::FallbackFirst, 2, 1, None),
         (Shortcut::RestampBeforeQuorum, 3, 1, Some(LEFTOVER)),
     ] {
-        let search = Search { shortcut: Some(shortcut), ..Search::for_writes(copies) };
+        let search = Search { shortcut: Some(shortcut), ..Search::for_writes(cluster(3, copies)) };
 
-        let result = search.run(World::new([put(5), delete(later_timestamp)], leftover));
+        let result = search.run(World::new(&[put(5), delete(later_timestamp)], leftover));
 
         assert!(result.is_err(), "{shortcut:?} loses nothing");
     }
+}
+
+#[test]
+fn new_fallback_needs_both_groups_and_a_catch_up() {
+    let [old, new] = NEW_FALLBACK;
+    let finds_write = |placements, shortcut| {
+        let search = Search::for_reads(placements, vec![Suspicion::Disconnected(n(1))]);
+        Search { shortcut, ..search }.run(World::new(&[put(1)], None)).is_ok()
+    };
+    let with_only = |group: Group| {
+        let mut placements = change(NEW_FALLBACK, new);
+        placements[1] = with_groups(&[group]).into();
+        placements
+    };
+
+    assert!(finds_write(change(NEW_FALLBACK, new), None));
+    assert!(!finds_write(change(NEW_FALLBACK, new), Some(Shortcut::NoCatchUp)));
+    assert!(!finds_write(with_only(old), None));
+    assert!(!finds_write(with_only(new), None));
 }
 
 #[test]
@@ -178,13 +241,14 @@ fn each_shortcut_loses_a_write() {
 fn later_write_wins_with_two_or_three_copies_and_any_clocks() {
     let kinds = [Suspicion::Slow, Suspicion::LastResort, Suspicion::Disconnected];
 
-    for copies in [2, 3] {
-        let write_suspicions = Suspicion::of_any_node(&kinds);
-        let reservations_at_restart = vec![0, 20];
-        let search =
-            Search { write_suspicions, reservations_at_restart, ..Search::for_writes(copies) };
+    for (members, copies) in [(3, 2), (5, 2), (3, 3), (5, 3)] {
+        let search = Search {
+            write_suspicions: Suspicion::of_any_node(members, &kinds),
+            reservations_at_restart: vec![0, 20],
+            ..Search::for_writes(cluster(members, copies))
+        };
         for [first, second] in [[5, 1], [5, 5], [1, 5], [2, 1]] {
-            search.run(World::new([put(first), delete(second)], Some(LEFTOVER))).unwrap();
+            search.run(World::new(&[put(first), delete(second)], Some(LEFTOVER))).unwrap();
         }
     }
 }
@@ -192,16 +256,40 @@ fn later_write_wins_with_two_or_three_copies_and_any_clocks() {
 #[test]
 #[ignore = "long: .ci/run --all runs it"]
 fn read_of_two_or_three_copies_sees_any_two_writes() {
-    let suspicions = Suspicion::of_any_node(&[Suspicion::Slow, Suspicion::Disconnected]);
-
-    for copies in [2, 3] {
+    for (members, copies) in [(3, 2), (5, 2), (3, 3), (5, 3)] {
+        let suspicions =
+            Suspicion::of_any_node(members, &[Suspicion::Slow, Suspicion::Disconnected]);
         let search = Search {
             includes_failed_writes: true,
-            ..Search::for_reads(copies, suspicions.clone())
+            ..Search::for_reads(cluster(members, copies), suspicions)
         };
         // In the second case, the later write comes from a clock that is behind.
         for writes in [[put(1), delete(2)], [delete(2), put(1)]] {
-            assert!(search.run(World::new(writes, None)).unwrap() > 0);
+            assert!(search.run(World::new(&writes, None)).unwrap() > 0);
+        }
+    }
+}
+
+#[test]
+#[ignore = "long: .ci/run --all runs it"]
+fn promise_holds_with_four_copies() {
+    let suspicions = vec![Suspicion::None, Suspicion::Disconnected(n(1))];
+
+    Search::for_reads(cluster(5, 4), suspicions).run(World::new(&[put(1)], None)).unwrap();
+    Search::for_writes(cluster(5, 4)).run(World::new(&[put(5), delete(1)], None)).unwrap();
+}
+
+#[test]
+#[ignore = "long: .ci/run --all runs it"]
+fn promise_holds_through_every_change_and_its_abort() {
+    for groups in CHANGES {
+        for last in groups {
+            let suspicions = Suspicion::of_any_node(NODES.len(), &[Suspicion::Disconnected]);
+            let reads = Search::for_reads(change(groups, last), suspicions);
+            let writes = Search::for_writes(change(groups, last));
+
+            assert!(reads.run(World::new(&[put(1)], None)).unwrap() > 0);
+            writes.run(World::new(&[put(5), delete(1)], None)).unwrap();
         }
     }
 }

@@ -7,10 +7,11 @@ use std::sync::Arc;
 use a3_types::{Floor, Hlc, Level, NodeNum, PeerError, ReadPart, ReplicaReply, ReplicaResult};
 
 use super::disks::{Disks, Entry, Place};
-use super::{NODES, Search, Shortcut, Suspicion};
+use super::{Search, Shortcut, Suspicion};
 use crate::peers::health_view::ClusterHealthView;
 use crate::quorum::testing::n;
 use crate::quorum::{QuorumState, ReadMachine, ReadToSend, WriteMachine, WriteState, WriteToSend};
+use crate::topology::ring::Placement;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 enum Request {
@@ -37,7 +38,9 @@ impl Call {
     fn change(self) -> Option<(Place, Entry)> {
         match self.request {
             Request::Write(copy) => Some((Place::Row(self.to), copy)),
-            Request::Hint { copy, target, .. } => Some((Place::HintFor(target), copy)),
+            Request::Hint { copy, target, .. } => {
+                Some((Place::Hint { holder: self.to, target }, copy))
+            }
             Request::Read { .. } => None,
         }
     }
@@ -71,12 +74,16 @@ enum Operation {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct World {
     disks: Disks,
+    /// The index of the current placement among those of the search.
+    epoch: usize,
+    /// What the old home replicas had when the change began. A catch-up copies at least that.
+    before_change: Option<Entry>,
     /// The writes that have yet to begin.
     writes: Vec<Entry>,
     acknowledged: Option<Entry>,
     pub(super) has_failed_write: bool,
     /// Whether a write was acknowledged although an earlier one has a higher version.
-    pub(super) has_lost_write: bool,
+    has_lost_write: bool,
     /// The records of all finished rounds, which may still land anywhere.
     sent: Vec<Entry>,
     operation: Operation,
@@ -90,9 +97,11 @@ pub(super) struct World {
 
 impl World {
     /// `leftover` is the record of an earlier write that failed, and may land anywhere.
-    pub(super) fn new(writes: [Entry; 2], leftover: Option<Entry>) -> Self {
+    pub(super) fn new(writes: &[Entry], leftover: Option<Entry>) -> Self {
         Self {
             disks: Disks::default(),
+            epoch: 0,
+            before_change: None,
             writes: writes.to_vec(),
             acknowledged: None,
             has_failed_write: false,
@@ -117,6 +126,9 @@ impl World {
             successors.push(world);
         };
 
+        if self.operation == Operation::Idle && self.epoch + 1 < search.placements.len() {
+            after(&|world| world.enter_next_epoch(search));
+        }
         if self.operation == Operation::Idle && self.writes.is_empty() {
             for &suspicion in &search.read_suspicions {
                 after(&|world| world.begin_read(search, suspicion));
@@ -147,6 +159,31 @@ impl World {
         successors
     }
 
+    fn placement<'a>(&self, search: &'a Search) -> &'a Arc<Placement> {
+        &search.placements[self.epoch]
+    }
+
+    /// Begins or ends the topology change.
+    fn enter_next_epoch(&mut self, search: &Search) {
+        let homes = self.placement(search).home_replicas();
+        let newest_row = homes.iter().filter_map(|home| self.disks.get(Place::Row(*home))).max();
+        self.epoch += 1;
+        if self.epoch == 1 {
+            self.before_change = newest_row;
+            return;
+        }
+
+        let placement = self.placement(search);
+        let is_aborted = *placement == search.placements[0];
+        let catches_up = !is_aborted && search.shortcut != Some(Shortcut::NoCatchUp);
+        if let Some(copy) = self.before_change.take().filter(|_| catches_up) {
+            for home in placement.home_replicas() {
+                self.disks.store(Place::Row(home), copy);
+            }
+        }
+        self.disks.drop_moved_rows(placement);
+    }
+
     /// Returns the disks after each event that needs no coordinator.
     fn changed_disks(&self, search: &Search) -> Vec<Disks> {
         let mut changed = Vec::new();
@@ -154,29 +191,28 @@ impl World {
             let mut disks = self.disks;
             event(&mut disks);
             if matches!(self.operation, Operation::Read(_)) {
-                disks.forget_floor();
+                disks.forget_floors();
             }
             changed.extend(Some(disks).filter(|disks| *disks != self.disks));
         };
 
-        for place in Place::all(&search.placement) {
+        let placement = self.placement(search);
+        for place in Place::all(placement) {
             for &copy in &self.sent {
                 after(&|disks| {
                     disks.store(place, copy);
                 });
             }
-        }
-        for target in NODES {
-            if let Some(hint) = self.disks.get(Place::HintFor(target)) {
-                after(&|disks| disks.hand_off(target, hint, search.shortcut));
-            }
+            after(&|disks| disks.hand_off(place, placement, search.shortcut));
         }
 
-        for &reserved in &search.reservations_at_restart {
-            after(&|disks| disks.restart_fallback(reserved));
-        }
-        if search.shortcut == Some(Shortcut::FloorSavedLater) {
-            after(&Disks::save_floor);
+        for fallback in placement.groups().filter_map(|group| group.fallback) {
+            for &reserved in &search.reservations_at_restart {
+                after(&|disks| disks.restart(fallback, reserved));
+            }
+            if search.shortcut == Some(Shortcut::FloorSavedLater) {
+                after(&|disks| disks.save_floor(fallback));
+            }
         }
         changed
     }
@@ -196,7 +232,7 @@ impl World {
         }
 
         let copy = self.writes.remove(0);
-        let placement = Arc::clone(&search.placement);
+        let placement = Arc::clone(self.placement(search));
         let mut machine = WriteMachine::plain(placement, Level::Quorum, copy.version());
         let requests = machine.start(&suspicion.reachability());
         self.operation = Operation::Write(Box::new(machine), copy);
@@ -205,13 +241,13 @@ impl World {
 
     fn begin_read(&mut self, search: &Search, suspicion: Suspicion) {
         self.suspicion = suspicion;
-        self.disks.forget_floor();
+        self.disks.forget_floors();
         self.simplify_versions();
         if let Suspicion::Disconnected(node) = suspicion {
             self.failed_nodes.insert(node);
         }
 
-        let placement = Arc::clone(&search.placement);
+        let placement = Arc::clone(self.placement(search));
         let mut machine = ReadMachine::new(placement, Level::Quorum, Hlc::ZERO, false);
         let requests = machine.start(&ClusterHealthView::new(n(1)), &suspicion.reachability());
         self.operation = Operation::Read(Box::new(machine));
@@ -231,6 +267,7 @@ impl World {
 
         self.disks.replace_entries(simplify);
         self.acknowledged = acknowledged.map(simplify);
+        self.before_change = None;
         self.sent = self.sent.iter().copied().map(simplify).collect();
         self.sent.dedup();
         self.has_failed_write = false;
@@ -240,14 +277,14 @@ impl World {
         let call = self.calls[index];
         let found = match (call.change(), call.request) {
             (Some((place, copy)), _) => self.disks.store(place, copy),
-            (None, Request::Read { hints: true, .. }) => self.disks.newest_hint(),
+            (None, Request::Read { hints: true, .. }) => self.disks.newest_copy(call.to),
             (None, _) => self.disks.get(Place::Row(call.to)),
         };
 
         match call.request {
             Request::Read { .. } => self.calls[index].found = Some(found),
             Request::Hint { copy, target, counted: true } => {
-                let reply = self.disks.reply_to_hint(target, copy, search.shortcut);
+                let reply = self.disks.reply_to_hint(call.to, target, copy, search.shortcut);
                 self.answer(search, index, Ok(reply));
             }
             _ => self.answer(search, index, Ok(call.reply(found))),
@@ -274,6 +311,10 @@ impl World {
                 }
                 let requests = machine.on_write_reply(call.to, &reply, &reachability);
                 self.continue_write(search, &requests);
+            }
+            (Operation::Read(machine), Request::Read { hints: true, .. }) => {
+                let requests = machine.on_fallback_reply(call.to, reply, &reachability);
+                self.send_reads(&requests);
             }
             (Operation::Read(machine), _) => {
                 let requests = machine.on_reply(call.to, reply, &reachability);
@@ -353,8 +394,12 @@ impl World {
 
     fn send_reads(&mut self, requests: &[ReadToSend]) {
         for &ReadToSend { to, part, hints } in requests {
-            // Replies name only their node, so a second open request would be ambiguous.
-            assert!(self.calls.iter().all(|call| call.to != to), "{to} is asked twice: {self:#?}");
+            // Replies name only their node and role, so a second open request would be ambiguous.
+            let is_same = |call: &Call| {
+                call.to == to
+                    && matches!(call.request, Request::Read { hints: h, .. } if h == hints)
+            };
+            assert!(!self.calls.iter().any(is_same), "{to} is asked twice: {self:#?}");
             self.calls.push(Call::new(
                 to,
                 Request::Read { wants_record: part == ReadPart::Record, hints },
@@ -372,16 +417,19 @@ impl World {
         self.calls.iter().all(|call| call.has_timed_out) && !has_excuse
     }
 
-    /// Checks the read, if it has begun. Returns whether it has finished.
-    pub(super) fn check_read(&self) -> bool {
-        let Operation::Read(machine) = &self.operation else { return false };
+    /// Whether a write has lost to an earlier one, or the read could return an outdated version.
+    pub(super) fn breaks_promise(&self) -> bool {
+        let Operation::Read(machine) = &self.operation else { return self.has_lost_write };
 
         // The deadline may pass at any time.
-        if machine.clone().on_deadline() == QuorumState::Met {
-            let found = machine.record().map(|record| record.version);
-            let acknowledged = self.acknowledged.map(Entry::version);
-            assert!(found >= acknowledged, "the read is stale: {self:#?}");
-        }
+        let found = machine.record().map(|record| record.version);
+        found < self.acknowledged.map(Entry::version)
+            && machine.clone().on_deadline() == QuorumState::Met
+    }
+
+    /// Checks that the read, if it has begun, makes progress. Returns whether it has finished.
+    pub(super) fn check_read(&self) -> bool {
+        let Operation::Read(machine) = &self.operation else { return false };
 
         match machine.state() {
             QuorumState::Met => true,

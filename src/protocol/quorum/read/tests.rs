@@ -8,7 +8,6 @@ use a3_types::{
 use crate::peers::health_view::ClusterHealthView;
 use crate::quorum::testing::*;
 use crate::quorum::{QuorumState, Reachability, ReadMachine, ReadToSend};
-use crate::topology::ring::Placement;
 
 fn machine(homes: &[u16], fallbacks: &[u16], level: Level) -> ReadMachine {
     ReadMachine::new(placement(&[homes], fallbacks), level, Hlc::ZERO, false)
@@ -102,7 +101,10 @@ fn read_with_a_fallback_succeeds_but_is_not_strict() {
         [from_fallback(3)]
     );
 
-    assert_eq!(machine.on_reply(n(3), record_reply(None), &all_up).as_slice(), [record_request(1)]);
+    assert_eq!(
+        machine.on_fallback_reply(n(3), record_reply(None), &all_up).as_slice(),
+        [record_request(1)]
+    );
     machine.on_reply(n(1), record_reply(Some(version(5, 1))), &all_up);
     assert_eq!(machine.state(), QuorumState::Met);
     assert!(!machine.is_strict());
@@ -114,7 +116,7 @@ fn record_found_only_in_a_hint_is_written_back() {
     let mut machine = machine(&[1, 2], &[3], Level::Quorum);
     machine.start(&ClusterHealthView::new(n(1)), &down(&[2]));
 
-    machine.on_reply(n(3), record_reply(Some(version(5, 1))), &all_up);
+    machine.on_fallback_reply(n(3), record_reply(Some(version(5, 1))), &all_up);
     machine.on_reply(n(1), record_reply(None), &all_up);
     assert_eq!(machine.state(), QuorumState::Met);
     assert!(machine.needs_repair());
@@ -200,88 +202,55 @@ fn fallback_cannot_prove_absence_at_level_one() {
         machine.start(&ClusterHealthView::new(n(9)), &down(&[1, 2])).as_slice(),
         [from_fallback(3)]
     );
-    machine.on_reply(n(3), record_reply(None), &down(&[1, 2]));
+    machine.on_fallback_reply(n(3), record_reply(None), &down(&[1, 2]));
     assert_eq!(machine.state(), QuorumState::Failed);
 
     let mut machine = self::machine(&[1, 2], &[3], Level::One);
     machine.start(&ClusterHealthView::new(n(9)), &down(&[1, 2]));
-    machine.on_reply(n(3), record_reply(Some(version(5, 1))), &down(&[1, 2]));
+    machine.on_fallback_reply(n(3), record_reply(Some(version(5, 1))), &down(&[1, 2]));
     assert_eq!(machine.state(), QuorumState::Met);
 }
 
 #[test]
-fn fallbacks_alone_return_records_but_cannot_prove_absence() {
-    let read_with = |down_homes: &[u16], replies: &[(u16, Option<Version>)]| {
-        let mut machine = machine(&[1, 2, 3], &[4, 5], Level::Quorum);
-        let reachability = down(down_homes);
-        machine.start(&ClusterHealthView::new(n(4)), &reachability);
-        for (from, version) in replies {
-            machine.on_reply(n(*from), record_reply(*version), &reachability);
-        }
-        machine
-    };
+fn nodes_outside_the_group_are_not_asked() {
+    let cases: [(&[u16], &[u16], &[u16]); 4] = [
+        (&[1], &[2, 3], &[1]),
+        (&[1, 2], &[3, 4, 5], &[1, 2]),
+        (&[1, 2], &[3, 4, 5], &[2, 3]),
+        (&[1, 2, 3], &[4, 5], &[1, 2]),
+    ];
+    for (homes, fallbacks, unreachable) in cases {
+        let mut machine = machine(homes, fallbacks, Level::Quorum);
 
-    let nothing = read_with(&[1, 2, 3], &[(4, None), (5, None)]);
-    assert_eq!(
-        nothing.state(),
-        QuorumState::Failed,
-        "fallbacks cannot prove that the key is absent"
-    );
-    assert_eq!(nothing.copies(), [], "neither reply counts");
-    let no_hint = |node| (n(node), ReplyError::NoHint);
-    let unreachable = |node| (n(node), ReplyError::Peer(PeerError::Unreachable));
-    assert_eq!(
-        nothing.failures(),
-        [no_hint(4), no_hint(5), unreachable(1), unreachable(2), unreachable(3)]
-    );
+        let requests = machine.start(&ClusterHealthView::new(n(5)), &down(unreachable));
 
-    let hinted = read_with(&[1, 2, 3], &[(4, None), (5, Some(version(5, 1)))]);
-    assert_eq!(hinted.state(), QuorumState::Met, "a hint is a record");
-    assert_eq!(hinted.copies().len(), 2);
+        assert!(requests.is_empty(), "{homes:?} without {unreachable:?}");
+        assert_eq!(machine.state(), QuorumState::Failed);
+    }
+}
 
-    let one_home = read_with(&[1, 2], &[(4, None), (3, None)]);
-    assert_eq!(
-        (one_home.state(), one_home.is_strict()),
-        (QuorumState::Met, false),
-        "one home replica has no record"
-    );
+#[test]
+fn damaged_row_does_not_complete_a_sloppy_quorum() {
+    let mut machine = machine(&[1, 2], &[3, 4], Level::Quorum);
+    machine.start(&ClusterHealthView::new(n(3)), &down(&[1]));
 
-    let mut damaged = machine(&[1, 2], &[3, 4], Level::Quorum);
-    damaged.start(&ClusterHealthView::new(n(3)), &down(&[1]));
-    damaged.on_reply(n(3), record_reply(None), &down(&[1]));
-    damaged.on_reply(n(2), Ok(ReplicaReply::Refused(Refusal::Damaged)), &down(&[1]));
-    damaged.on_reply(n(4), record_reply(None), &down(&[1]));
-    assert_eq!(damaged.state(), QuorumState::Failed, "a damaged row does not prove absence");
+    machine.on_fallback_reply(n(3), record_reply(None), &down(&[1]));
+    machine.on_reply(n(2), Ok(ReplicaReply::Refused(Refusal::Damaged)), &down(&[1]));
 
-    // The state machine waits for a home replica that timed out, and its late reply counts.
-    let mut late = machine(&[1, 2], &[3, 4], Level::Quorum);
-    late.start(&ClusterHealthView::new(n(3)), &down(&[1]));
-    late.on_reply(n(3), record_reply(None), &down(&[1]));
-    assert_eq!(late.on_replica_timeout(&nodes(&[2]), &down(&[1])).as_slice(), [from_fallback(4)]);
-    late.on_reply(n(4), record_reply(None), &down(&[1]));
-    assert_eq!(late.state(), QuorumState::Waiting);
-    assert_eq!(
-        late.clone().on_deadline(),
-        QuorumState::Waiting,
-        "the deadline passes before the result is known"
-    );
-    assert_eq!(
-        late.on_reply(n(2), record_reply(None), &down(&[1])).as_slice(),
-        [version_request(2)]
-    );
-    late.on_reply(n(2), version_reply(None), &down(&[1]));
-    assert_eq!(late.state(), QuorumState::Met);
+    assert_eq!(machine.state(), QuorumState::Failed);
 }
 
 #[test]
 fn read_asks_another_node_if_a_replica_is_silent() {
-    let mut machine = machine(&[1, 2, 3], &[4], Level::Quorum);
+    let mut machine = machine(&[1, 2, 3, 4], &[5, 6], Level::Quorum);
     machine.start(&ClusterHealthView::new(n(1)), &all_up);
 
-    assert_eq!(machine.on_replica_timeout(&nodes(&[2]), &all_up).as_slice(), [version_request(3)]);
-    assert_eq!(machine.on_replica_timeout(&nodes(&[3]), &all_up).as_slice(), [from_fallback(4)]);
+    assert_eq!(machine.on_replica_timeout(&nodes(&[2]), &all_up).as_slice(), [version_request(4)]);
+    assert_eq!(machine.on_replica_timeout(&nodes(&[3]), &all_up).as_slice(), [from_fallback(5)]);
+    assert_eq!(machine.on_replica_timeout(&nodes(&[5]), &all_up).as_slice(), []);
 
     machine.on_reply(n(1), record_reply(None), &all_up);
+    machine.on_reply(n(4), version_reply(None), &all_up);
     machine.on_reply(n(2), version_reply(None), &all_up);
     assert_eq!(machine.state(), QuorumState::Met, "the late reply still counts");
     assert!(machine.is_strict());
@@ -468,11 +437,11 @@ fn slow_replicas_are_asked_if_no_fallback_has_a_hint() {
     let homes_are_slow = |node: NodeNum| {
         if node <= n(2) { Reachability::Slow } else { Reachability::Reachable }
     };
-    let mut machine = machine(&[1, 2], &[3, 4, 5], Level::Quorum);
+    let mut machine = machine(&[1, 2], &[3, 4], Level::One);
     machine.start(&ClusterHealthView::new(n(3)), &homes_are_slow);
 
-    machine.on_reply(n(3), record_reply(None), &homes_are_slow);
-    let requests = machine.on_reply(n(4), record_reply(None), &homes_are_slow);
+    machine.on_fallback_reply(n(3), record_reply(None), &homes_are_slow);
+    let requests = machine.on_fallback_reply(n(4), record_reply(None), &homes_are_slow);
     assert_eq!(requests.as_slice(), [record_request(1)]);
 
     machine.on_reply(n(1), record_reply(Some(version(5, 1))), &homes_are_slow);
@@ -489,7 +458,7 @@ fn home_replica_is_asked_again_after_a_fallback() {
 
     // Meanwhile, n3 has handed its hint to n1.
     assert_eq!(
-        machine.on_reply(n(3), record_reply(None), &all_up).as_slice(),
+        machine.on_fallback_reply(n(3), record_reply(None), &all_up).as_slice(),
         [version_request(1)]
     );
     assert_eq!(machine.state(), QuorumState::Waiting);
@@ -506,7 +475,7 @@ fn late_replies_of_both_home_replicas_finish_the_read() {
     let mut machine = machine(&[1, 2], &[3], Level::Quorum);
     machine.start(&ClusterHealthView::new(n(3)), &all_up);
     machine.on_replica_timeout(&nodes(&[1, 2]), &all_up);
-    machine.on_reply(n(3), record_reply(None), &all_up);
+    machine.on_fallback_reply(n(3), record_reply(None), &all_up);
 
     assert_eq!(
         machine.on_reply(n(1), record_reply(stored), &all_up).as_slice(),
@@ -518,39 +487,50 @@ fn late_replies_of_both_home_replicas_finish_the_read() {
     assert!(machine.is_strict());
 }
 
-/// The write sets of a slot that gets a third copy.
-const THIRD_COPY: &[&[u16]] = &[&[1, 2], &[1, 2, 3]];
-/// The write sets of a slot with three copies, one of which moves.
-const N6_LEAVES: &[&[u16]] = &[&[1, 2, 6], &[1, 2, 3]];
+/// The old and the new group of a slot, each as its home replicas and its fallback.
+type Groups = [(&'static [u16], Option<u16>); 2];
 
-/// Returns a read of a slot that n3 is gaining.
-fn read_during_change(write_sets: &[&[u16]], level: Level) -> ReadMachine {
-    let mut placement = Placement::clone(&placement(write_sets, &[4, 5]));
-    placement.gaining = nodes(&[3]).into_iter().collect();
-    ReadMachine::new(placement.into(), level, Hlc::ZERO, false)
+const THIRD_COPY: Groups = [(&[1, 2], Some(3)), (&[1, 2, 3], None)];
+const N6_LEAVES: Groups = [(&[1, 2, 6], None), (&[1, 2, 3], None)];
+const NEW_FALLBACK: Groups = [(&[1, 2], Some(3)), (&[1, 2], Some(4))];
+
+/// Runs a read while n2 is down. `copy` says what a node replies to each request.
+fn read_without_n2(groups: Groups, copy: impl Fn(ReadToSend) -> Option<Version>) -> ReadMachine {
+    let n2_down = down(&[2]);
+    let placement = with_groups(&groups).into();
+    let mut machine = ReadMachine::new(placement, Level::Quorum, Hlc::ZERO, false);
+    let mut requests = machine.start(&ClusterHealthView::new(n(1)), &n2_down);
+
+    while let Some(request) = requests.pop() {
+        let reply = record_reply(copy(request));
+        requests.extend(if request.hints {
+            machine.on_fallback_reply(request.to, reply, &n2_down)
+        } else {
+            machine.on_reply(request.to, reply, &n2_down)
+        });
+    }
+    machine
 }
 
 #[test]
-fn new_replica_answers_from_its_hints_while_it_stands_in() {
-    let both_down = down(&[1, 2]);
-    let mut machine = read_during_change(THIRD_COPY, Level::Quorum);
-    let mut requests = machine.start(&ClusterHealthView::new(n(4)), &both_down);
+fn read_during_a_change_finds_a_hint_on_either_fallback() {
+    for (groups, holder) in [(THIRD_COPY, 3), (NEW_FALLBACK, 3), (NEW_FALLBACK, 4)] {
+        let hint = |request| (request == from_fallback(holder)).then_some(version(5, 1));
 
-    while let Some(request) = requests.pop() {
-        let hint = Some(version(5, 1)).filter(|_| request.to == n(3) && request.hints);
-        requests.extend(machine.on_reply(request.to, record_reply(hint), &both_down));
+        let machine = read_without_n2(groups, hint);
+
+        assert_eq!(machine.state(), QuorumState::Met);
+        assert_eq!(machine.record().map(|record| record.version), Some(version(5, 1)));
+        assert!(machine.up_to_date_nodes().is_empty(), "a hint is not the replica's row");
+        assert!(machine.needs_repair());
     }
-
-    assert_eq!(machine.state(), QuorumState::Met);
-    assert_eq!(machine.record().map(|record| record.version), Some(version(5, 1)));
-    assert!(machine.up_to_date_nodes().is_empty(), "a hint is not the replica's row");
-    assert!(machine.needs_repair());
 }
 
 #[test]
 fn new_replica_ignores_its_hints_while_the_old_ones_are_up() {
     for level in [Level::Quorum, Level::All] {
-        let mut machine = read_during_change(THIRD_COPY, level);
+        let mut machine =
+            ReadMachine::new(with_groups(&THIRD_COPY).into(), level, Hlc::ZERO, false);
 
         let requests = machine.start(&ClusterHealthView::new(n(3)), &all_up);
 
@@ -560,35 +540,11 @@ fn new_replica_ignores_its_hints_while_the_old_ones_are_up() {
 
 #[test]
 fn equal_copies_need_no_repair_while_an_outage_holds_up_a_change() {
-    let n2_down = down(&[2]);
+    for (groups, is_strict) in [(THIRD_COPY, false), (N6_LEAVES, true), (NEW_FALLBACK, false)] {
+        let machine = read_without_n2(groups, |_| Some(version(5, 1)));
 
-    for (write_sets, is_strict) in [(THIRD_COPY, false), (N6_LEAVES, true)] {
-        let mut machine = read_during_change(write_sets, Level::Quorum);
-        let mut requests = machine.start(&ClusterHealthView::new(n(1)), &n2_down);
-
-        while let Some(request) = requests.pop() {
-            let reply = record_reply(Some(version(5, 1)));
-            requests.extend(machine.on_reply(request.to, reply, &n2_down));
-        }
-
-        assert_eq!(machine.state(), QuorumState::Met, "{write_sets:?}");
-        assert_eq!(machine.is_strict(), is_strict, "{write_sets:?}");
-        assert!(!machine.needs_repair(), "{write_sets:?}");
+        assert_eq!(machine.state(), QuorumState::Met, "{groups:?}");
+        assert_eq!(machine.is_strict(), is_strict, "{groups:?}");
+        assert!(!machine.needs_repair(), "{groups:?}");
     }
-}
-
-#[test]
-fn strict_read_repairs_a_copy_that_may_be_a_hint() {
-    let others_down = down(&[2, 4, 5]);
-    let n1_slow = |node| if node == n(1) { Reachability::Slow } else { others_down(node) };
-    let mut machine = read_during_change(N6_LEAVES, Level::Quorum);
-    let mut requests = machine.start(&ClusterHealthView::new(n(3)), &n1_slow);
-
-    while let Some(request) = requests.pop() {
-        let reply = record_reply(Some(version(5, 1)));
-        requests.extend(machine.on_reply(request.to, reply, &n1_slow));
-    }
-
-    assert!(machine.is_strict());
-    assert!(machine.needs_repair());
 }

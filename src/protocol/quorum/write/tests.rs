@@ -90,14 +90,14 @@ fn coordinator_with_a_copy_keeps_the_hint_if_there_is_no_fallback() {
 }
 
 #[test]
-fn acknowledgement_of_a_replaced_instance_does_not_count() {
+fn acknowledgement_under_an_older_topology_does_not_count() {
     let mut machine = machine(&[1, 2, 3], &[], Level::Quorum);
     machine.start(&all_up);
     machine.on_write_reply(n(1), &stored(None), &all_up);
     machine.on_write_reply(n(2), &Err(PeerError::Lost), &all_up);
 
     assert_eq!(
-        machine.switch_placement(placement(&[&[1, 2, 3]], &[]), &nodes(&[1]), &all_up).as_slice(),
+        machine.switch_placement(placement(&[&[1, 2, 3]], &[]), &all_up).as_slice(),
         [1, 2, 3].map(write)
     );
 
