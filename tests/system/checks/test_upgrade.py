@@ -9,6 +9,7 @@ import os
 import pathlib
 import re
 import shutil
+import time
 from typing import Any
 
 import pytest
@@ -166,6 +167,51 @@ def test_fallbacks(release: Release) -> None:
         check(not refused, f"no running node failed a request: {load.summary(refused or None)}")
         wait_until("all copies are equal", lambda: in_step(cluster.nodes[0], deep="true"), 30, every=0.5)
         say("  ok  all copies are equal")
+
+
+@pytest.mark.parametrize(("nodes", "copies"), [(3, 2), (5, 2), (5, 3)])
+@pytest.mark.parametrize("release", ["0.12.0"], indirect=True)  # The last release in which any fallback counts.
+def test_waiting_hints(release: Release, nodes: int, copies: int) -> None:
+    """Nodes are upgraded under load while they hold hints for a dead member. No acknowledged write is lost."""
+    with Cluster(nodes, rf=copies, executable=release.program, REQUEST_TIMEOUT="5s", ANTI_ENTROPY_INTERVAL="1h") as cluster:
+        *holders, absent = cluster.nodes
+        # The load only writes, because reads may be stale until the old hints are delivered.
+        load = Load(holders, keys=100, threads=2, reads=0)
+        absent.kill()
+        # Nothing overwrites these keys, so only the old hints can bring them to the dead member.
+        early = Load(holders, keys=100, prefix="early")
+        check(all(node.hints() for node in holders), f"all other nodes hold hints for {absent.name}")
+
+        with load:
+            for node in holders:
+                node.executable = program()
+                cluster.restart(node, settle=False)
+                check(node.hints(), f"{node.name} runs the current binary, and has kept its hints")
+                wait_until(f"all nodes reach {node.name} again", lambda: reach_each_other(holders), 60)
+                check_writes_succeed(load)
+
+            absent.executable = program()
+            absent.start().wait_ready(30)
+            cluster.settle()
+            check_writes_succeed(load)
+
+        cluster.drained()
+        wait_until("the hints have made all copies equal", lambda: in_step(absent, deep="true"), 30, every=0.5)
+        early.verify(cluster.nodes)
+        load.verify(cluster.nodes)
+
+
+def reach_each_other(nodes: list[Node]) -> bool:
+    views = [node.ask("GET", "/cluster").json()["members"] for node in nodes]
+    return all(sum(member["reachable"] and member.get("state") == "serving" for member in view) == len(nodes) for view in views)
+
+
+def check_writes_succeed(load: Load) -> None:
+    began = time.monotonic()
+    load.more(100)
+
+    failures = [op for op in load.failures() if op.begin > began]
+    check(not failures, f"100 more writes succeed without a failure {failures[:1] or ''}")
 
 
 def blocks(heading: str) -> list[str]:
