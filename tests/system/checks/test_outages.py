@@ -165,8 +165,7 @@ def test_commands(name: str) -> None:
             failures = {command: text for command, (works, text) in results.items() if not works}
             note(f"{template}: {f'fails ({len(failures)} of {len(results)})' if failures else 'works'}")
             should_fail = template in PREDICTED and PREDICTED[template] in announced
-            # Fallbacks accept a plain write even if no replica is left to read from.
-            if template not in OTHERS and bool(failures) != should_fail and (failures or template != "put {key} 7"):
+            if template not in OTHERS and bool(failures) != should_fail:
                 faults.append(f"{template}: status announces '{announced}', but: {failures or 'it works'}")
             faults += [fault for command, text in failures.items() for fault in faults_of_message(outage, command, text)][:1]
             failed += failures
@@ -257,11 +256,14 @@ def test_backup(tmp_path: pathlib.Path, dead: int) -> None:
         check({node.get(key).body for key in KEYS} == {b"new"}, "the restore returns the newest values, and names the skipped backup")
 
 
+def members_down(node: Node) -> list[str]:
+    return list(node.ask("GET", "/cluster/health").json()["members_down"])
+
+
 @pytest.mark.gate
 def test_backup_in_partition(tmp_path: pathlib.Path) -> None:
-    """A backup or export in one of two separated zones succeeds, but warns that it may lack the other zone's writes."""
+    """A backup or export in one of two separated zones fails, because it would lack the other zone's writes."""
     os.chdir(tmp_path)
-    warning = "from that outage may be missing"
     with Network() as network, contextlib.closing(Cluster(4, REQUEST_TIMEOUT="10s")) as cluster:
         near = cluster.nodes[:2]
         far = cluster.nodes[2:]
@@ -271,28 +273,20 @@ def test_backup_in_partition(tmp_path: pathlib.Path) -> None:
         cluster.start()
         outage = Outage(cluster, far, lambda: network.change([]), [])
 
-        def output_of(command: str) -> str:
-            works, text = outage.a3(command, 120)
-            assert works, f"{command}: {text}"
-            return text
-
-        assert near[0].put("before", b"1", consistency="all").ok
-        for command in ("backup --cluster healthy", "export", "restore healthy"):
-            assert warning not in output_of(command), command
-
         for node in far:
             network.cut(node, near)
-        wait_until("the far zone accepts a write", lambda: far[0].put("during", b"1").ok, 60)
-        wait_until("gossip reports the outage", lambda: len(near[0].ask("GET", "/cluster/health").json()["members_down"]) == 2, 60)
+        for node in (near[0], far[0]):
+            wait_until("gossip reports the outage", lambda node=node: len(members_down(node)) == 2, 60)
+        written = [key for key in KEYS if far[0].put(key, b"1").ok]
+        check(written, "the far zone accepts writes in the slots whose fallback it has")
 
         for command in ("backup --cluster cut", "export", "export keys.ndjson"):
-            assert warning in output_of(command), command
-        report = json.loads(output_of("backup --cluster cut -o json"))
-        manifest = json.loads(pathlib.Path(report["folder"], "manifest.json").read_text())
-        for document in (report, manifest):
-            assert (document["keys"], document["complete"], document["strict"]) == (1, True, False)
+            works, text = outage.a3(command, 120)
+            assert not works, f"{command}: {text}"
+            assert far[0].name in text, f"{command}: {text}"
 
         outage.end()
-        wait_until("the zones are connected", lambda: near[0].get("before", consistency="all").ok, 60)
-        for command in ("restore cut", "restore cut --dry-run", "restore cut -o json"):
-            assert warning in output_of(command), command
+        wait_until("the zones are connected", lambda: near[0].get(written[0], consistency="all").ok, 60)
+        cluster.settle()
+        report = json.loads(outage.a3("backup --cluster healed -o json", 120)[1])
+        assert (report["keys"], report["complete"]) == (len(written), True)
