@@ -152,5 +152,9 @@ def test_prompt() -> None:
 @pytest.mark.parametrize("release", since("0.5.0"), indirect=True)
 def test_released(release: Release) -> None:
     """A release's lessons pass unchanged. They stand in for the lessons that its users wrote."""
-    files = release.sources("docs/learn").glob("[0-9]*.md")
+    files = set(release.sources("docs/learn").glob("[0-9]*.md"))
+    if release.version not in since("0.12.0")[1:]:
+        # This lesson expects both sides of a partition to reach a quorum, which has been impossible since 0.13.0.
+        files.remove(release.folder / "docs/learn/15-sloppy-quorum.md")
+
     check_in_random_order(sorted(map(str, files)))
