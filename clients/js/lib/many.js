@@ -6,6 +6,7 @@ const rest = require("./rest.js");
 
 /** @import { Consistency, Entry } from "./shapes.js" */
 /** @import { SendOptions, Transport } from "./transport.js" */
+/** @typedef {{after?: string, limit?: number, consistency?: Consistency}} ListOptions */
 
 const KEYS_MAX = 1000;
 // A node accepts batches of 16 MiB, but a smaller one can finish within a single attempt.
@@ -220,23 +221,25 @@ async function readOne(transport, key, consistency, sendOptions) {
  * Yields each page's items. Keys that are not UTF-8 are skipped unless `includeBinaryKeys` is set.
  * @param {Transport} transport
  * @param {string} prefix
- * @param {{after?: string, limit?: number, values?: "true", includeBinaryKeys?: boolean}} options
+ * @param {ListOptions & {values?: "true", includeBinaryKeys?: boolean}} options
  * @param {SendOptions} [sendOptions]
  * @returns {AsyncGenerator<{key: string, key_base64?: string}[]>}
  */
 async function* pages(
   transport,
   prefix,
-  { after, limit = Infinity, values, includeBinaryKeys },
+  { after, limit = Infinity, consistency, values, includeBinaryKeys },
   sendOptions,
 ) {
   const attemptTimeout = Math.min(transport.attemptTimeout, transport.timeout / 2);
+  // Nodes up to release 0.12.0 reject the parameter, so the default is left out.
+  const query = { prefix, values, consistency: consistency === "one" ? consistency : undefined };
   let pageSize = KEYS_MAX;
 
   for (let cursor = ""; cursor !== null && limit > 0;) {
     pageSize = Math.min(pageSize, limit);
     const position = cursor ? { cursor } : { after };
-    const path = () => rest.target("/kv", { prefix, values, limit: pageSize, ...position });
+    const path = () => rest.target("/kv", { ...query, limit: pageSize, ...position });
     const request = { method: "GET", path: path() };
 
     /** @param {number} elapsed */
@@ -260,16 +263,17 @@ async function* pages(
 /**
  * @param {Transport} transport
  * @param {string} prefix
- * @param {{after?: string, limit?: number}} range
+ * @param {ListOptions} range
  * @param {SendOptions} [sendOptions]
  * @returns {AsyncGenerator<Entry>}
  */
-async function* entries(transport, prefix, { after, limit }, sendOptions) {
-  const listing = pages(transport, prefix, { after, limit, values: "true" }, sendOptions);
-  for await (const items of listing) {
+async function* entries(transport, prefix, { after, limit, consistency = "quorum" }, sendOptions) {
+  const options = { after, limit, consistency };
+  for await (const items of pages(transport, prefix, { ...options, values: "true" }, sendOptions)) {
     for (const item of items) {
       const entry =
-        rest.entryOfItem(item) ?? (await readOne(transport, item.key, "quorum", sendOptions)).entry;
+        rest.entryOfItem(item) ??
+        (await readOne(transport, item.key, consistency, sendOptions)).entry;
       if (entry) yield entry;
     }
   }

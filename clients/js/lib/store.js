@@ -52,15 +52,24 @@ const withoutIndex = (options) => (typeof options === "number" ? {} : options);
  * @template {Level} T
  * @param {string} prefix
  * @param {T} options
+ */
+function checkListing(prefix, options) {
+  check.argument("prefix", prefix);
+  const { consistency } = check.options(options, ["after", "limit", "consistency"]);
+  if (consistency && consistency !== "quorum" && consistency !== "one")
+    throw new RangeError(`a listing is quorum or one, so consistency cannot be "${consistency}"`);
+  return options;
+}
+
+/**
+ * @template {Level} T
+ * @param {string} prefix
+ * @param {T} options
  * @param {string[]} names
  */
-function checkListing(prefix, options, ...names) {
+function checkWatch(prefix, options, ...names) {
   check.argument("prefix", prefix);
-  check.level(
-    "a listing or a watch",
-    check.options(options, [...names, "consistency"]).consistency,
-    "quorum",
-  );
+  check.level("a watch", check.options(options, [...names, "consistency"]).consistency, "quorum");
   return options;
 }
 
@@ -329,13 +338,14 @@ class Store {
 
   /**
    * Yields the entries whose keys begin with the prefix and are UTF-8, in byte order. It starts
-   * after the full key `after`, which need not exist. A listing is not a snapshot.
+   * after the full key `after`, which need not exist. A listing is not a snapshot. It reads at
+   * `quorum` whatever the client's level, unless you pass `consistency: "one"`.
    * @param {string} prefix
    * @param {Level & Optional<{after: string, limit: number}>} options
    * @returns {AsyncGenerator<Entry>}
    */
   list(prefix = "", options = {}) {
-    return entries(this.#transport, prefix, checkListing(prefix, options, "after", "limit"));
+    return entries(this.#transport, prefix, checkListing(prefix, options));
   }
 
   /**
@@ -345,14 +355,15 @@ class Store {
    * @returns {AsyncGenerator<string>}
    */
   keys(prefix = "", options = {}) {
-    const listing = pages(this.#transport, prefix, checkListing(prefix, options, "after", "limit"));
+    const listing = pages(this.#transport, prefix, checkListing(prefix, options));
     return (async function* () {
       for await (const items of listing) yield* items.map((item) => item.key);
     })();
   }
 
   /**
-   * Deletes the keys that begin with the prefix, and returns how many there were.
+   * Deletes the keys that begin with the prefix, and returns how many there were. The keys are
+   * always listed at `quorum`, whatever the level of the deletes.
    * @param {string} prefix
    * @param {Level & Receipts} options
    */
@@ -446,7 +457,7 @@ class Store {
    * @returns {AsyncGenerator<Change>}
    */
   watch(prefix = "", options = {}) {
-    const { signal } = checkListing(prefix, options, "signal");
+    const { signal } = checkWatch(prefix, options, "signal");
     const watch = this.#watch(prefix);
     onAbort(watch.signal, this.#closeAfterTest(watch));
 
@@ -474,7 +485,7 @@ class Store {
    * @returns {Promise<Mirror>}
    */
   async mirror(prefix, options = {}) {
-    const { onChange } = checkListing(prefix, options, "onChange");
+    const { onChange } = checkWatch(prefix, options, "onChange");
     return mirror(this.#watch(prefix), onChange, (problem) =>
       this.#transport.warn("mirror", `the mirror of "${prefix}" ${problem}`),
     );

@@ -66,6 +66,7 @@ class AsyncStore(Calls):
         """Yields the entries whose keys begin with the prefix, in byte order.
 
         It starts after the full key `after`, which need not exist. A listing is not a snapshot.
+        It reads at `quorum` whatever the client's level, unless you pass `consistency="one"`.
         """
         return _flatten(Listing(self._transport, prefix, limit, consistency, after=after).entries)
 

@@ -323,7 +323,7 @@ class Calls:
     ) -> int:
         """Deletes the keys that begin with the prefix, and returns how many there were.
 
-        This is not atomic.
+        This is not atomic. The keys are always listed at `quorum`, whatever the deletes' level.
         """
         listing = Listing(self._transport, prefix)
         level = self._level(consistency)

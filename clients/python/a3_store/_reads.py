@@ -82,6 +82,8 @@ class Listing:
 
         self.transport = transport
         self.prefix = prefix
+        self.level: Consistency = level or "quorum"
+        """The client's default level does not apply, so only an explicit `one` can miss keys."""
         self.stop = stop
         self.position = {"after": after or None}
         """The query parameter that says where the next page starts."""
@@ -101,14 +103,18 @@ class Listing:
         for item in await self._page("true"):
             if "value" in item or "value_base64" in item:
                 entries.append(entry_of(item))
-            elif entry := (await read(self.transport, key_of(item), "quorum", stop=self.stop))[0]:
+            elif entry := (await read(self.transport, key_of(item), self.level, stop=self.stop))[0]:
                 # The listing omits the value of a corrupt copy, so it was read separately.
                 entries.append(entry)
         return entries
 
     async def _page(self, values: str | None) -> list[Json]:
         self.page_size = int(min(self.page_size, self.remaining))
-        path = target("/kv", prefix=self.prefix or None, values=values, **self.position)
+        # Nodes up to release 0.12.0 reject the parameter, so the default is left out.
+        level = None if self.level == "quorum" else self.level
+        path = target(
+            "/kv", prefix=self.prefix or None, values=values, consistency=level, **self.position
+        )
         request = Request("GET", target(path, limit=self.page_size))
 
         def shrink() -> None:

@@ -21,9 +21,10 @@ Ttl = Duration | Literal["keep", "none"] | None
 Callback = Callable[[Json], object] | None
 
 LEVELS: tuple[Consistency, ...] = get_args(Consistency)
-# The consistency levels accepted by conditional writes, and by listings and watches.
+# The consistency levels accepted by conditional writes, listings and watches.
 CONDITIONAL_LEVELS: tuple[Consistency, ...] = ("quorum", "linearizable")
-LISTING_LEVELS: tuple[Consistency, ...] = ("quorum",)
+LISTING_LEVELS: tuple[Consistency, ...] = ("quorum", "one")
+WATCH_LEVELS: tuple[Consistency, ...] = ("quorum",)
 KEY_BYTES_MAX = 1024
 TTL_MAX = 9999 * 86400
 

@@ -149,6 +149,7 @@ class Store:
         """Yields the entries whose keys begin with the prefix, in byte order.
 
         It starts after the full key `after`, which need not exist. A listing is not a snapshot.
+        It reads at `quorum` whatever the client's level, unless you pass `consistency="one"`.
         """
         return _flatten(Listing(self._transport, prefix, limit, consistency, after=after).entries)
 

@@ -13,7 +13,7 @@ from ._clock import monotonic
 from ._errors import StoreError, closed_error, log
 from ._io import STREAM_IDLE_TIMEOUT, Job, Signal
 from ._reads import Listing, read, read_many
-from ._requests import LISTING_LEVELS, Consistency, Request, check_level, check_type, target
+from ._requests import WATCH_LEVELS, Consistency, Request, check_level, check_type, target
 from ._responses import Entry, ReadResult, Response, Stream, key_of, sortable, split_events
 from ._retries import backoff
 from ._transport import Transport
@@ -56,7 +56,7 @@ class PendingEvent:
 class Watch:
     def __init__(self, transport: Transport, prefix: str, level: Consistency | None = None) -> None:
         check_type("the prefix", prefix, str)
-        check_level(level, LISTING_LEVELS)
+        check_level(level, WATCH_LEVELS)
 
         self.transport = transport
         self.io = transport.io

@@ -119,7 +119,8 @@ export class Store {
     }>): Promise<Map<string, string>>;
     /**
      * Yields the entries whose keys begin with the prefix and are UTF-8, in byte order. It starts
-     * after the full key `after`, which need not exist. A listing is not a snapshot.
+     * after the full key `after`, which need not exist. A listing is not a snapshot. It reads at
+     * `quorum` whatever the client's level, unless you pass `consistency: "one"`.
      * @param {string} prefix
      * @param {Level & Optional<{after: string, limit: number}>} options
      * @returns {AsyncGenerator<Entry>}
@@ -139,7 +140,8 @@ export class Store {
         limit: number;
     }>): AsyncGenerator<string>;
     /**
-     * Deletes the keys that begin with the prefix, and returns how many there were.
+     * Deletes the keys that begin with the prefix, and returns how many there were. The keys are
+     * always listed at `quorum`, whatever the level of the deletes.
      * @param {string} prefix
      * @param {Level & Receipts} options
      */
