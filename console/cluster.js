@@ -61,10 +61,10 @@ function finder() {
     if (!key.value) return key.focus();
     const answer = await api.placement(nameOf(key.value));
     if (!answer.ok) return replace(parts.slot, answer.problem.detail);
-    const { slot, home_replicas: homes, fallbacks } = answer.body;
+    const { slot, home_replicas: homes, fallbacks, group_fallbacks: inGroup = [] } = answer.body;
     parts.ring.pick(parseInt(slot, 16));
     const others = fallbacks.length ? [" Fallbacks: ", chips(fallbacks)] : [];
-    replace(parts.slot, `In slot ${slot}: `, chips(homes), ...others);
+    replace(parts.slot, `In slot ${slot}: `, chips(homes), ...others, ...(inGroup.length ? [" Counts toward a quorum: ", chips(inGroup)] : []));
   } }, field("Where does a key live?", key), el("button", {}, "Find"));
 }
 
@@ -111,7 +111,7 @@ function hero(cluster, health) {
   const said = {
     healthy: "All copies of all keys are reachable.",
     degraded: works + missing,
-    unavailable: `${counted(health.slots_unavailable, "slot")} of ${health.slots_total} cannot be served at quorum while ${cause(health)}. Bring back a node; reads and writes at one may still work.`,
+    unavailable: `${counted(health.slots_unavailable, "slot")} of ${health.slots_total} cannot be served at quorum while ${cause(health)}. Bring back a node; ${health.slots_without_replicas === 0 ? "every key can still be read, written and listed at one" : "reads and writes at one may still work"}.`,
   }[health.status];
   say(parts.word, kind, capital(health.status));
   text(parts.said, sick + said);

@@ -21,7 +21,7 @@ function facts(pairs) {
  * @param {{ edit: () => void, remove: () => void }} actions
  */
 export function found(record, { edit, remove }) {
-  const weak = !record.strict && el("p", { class: "hint" }, "A fallback replied for an unreachable home replica, so the newest write may be missing.");
+  const weak = !record.strict && el("p", { class: "hint" }, "A fallback stood in for an unreachable home replica.");
   return el("div", { class: "result" },
     el("h3", {}, state("ok", "found"), el("code", {}, record.key)),
     weak,

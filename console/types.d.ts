@@ -33,6 +33,7 @@ export interface Health {
   status: "healthy" | "degraded" | "unavailable";
   slots_full: number;
   slots_unavailable: number;
+  slots_without_replicas?: number;
   slots_total: number;
   slots_without_writes: number;
   slots_without_conditions: number;

@@ -43,7 +43,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: 'Some keys cannot be served'
-          description: 'At least one node sees slots with too few reachable nodes for a quorum, even with fallbacks. Requests for their keys fail with 503.'
+          description: 'At least one node sees slots with too few reachable nodes for a quorum. Listings and requests for their keys fail with 503, but may still work with consistency=one.'
           runbook_url: docs/runbooks/slots-lost.md
       - alert: A3SlotsStoodIn
         expr: max by (job) (a3_ring_slots{job="a3", health="stood_in"}) > 0

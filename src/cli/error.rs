@@ -208,6 +208,21 @@ impl CliError {
         self
     }
 
+    /// Replaces the advice for a failed listing, for an `action` that must see every key and
+    /// therefore can neither use `one` nor skip slots.
+    pub(super) fn with_quorum_required(mut self, action: &str) -> Self {
+        if let CliError::Refused(refused) = &mut self
+            && is_replica_shortage(&refused.problem)
+            && refused.problem.failed.is_some()
+        {
+            // The first sentence gives the reason, and any others give advice.
+            let reason = refused.problem.detail.split(". ").next().unwrap_or_default();
+            refused.error =
+                CliError::Unavailable(format!("{action} needs a quorum in every slot; {reason}"));
+        }
+        self
+    }
+
     /// Points out that a write without a response may still have been applied.
     pub(super) fn with_write_outcome(self) -> Self {
         match self {
@@ -336,22 +351,9 @@ fn advice_for(problem: &ProblemBody) -> String {
         return String::new();
     }
 
-    // The coordinator skips reachable replicas when too many others are down to form a quorum. A
-    // skipped replica could still serve a read at consistency level `one`.
+    // The node itself says whether `--consistency one` would work, because only it can tell a home
+    // replica from a fallback.
     let failed = problem.failed.as_deref().unwrap_or_default();
-    let skipped =
-        failed.iter().filter(|replica| replica.was_skipped()).map(|replica| &replica.node);
-    let reachable: Vec<_> = problem.acked.iter().flatten().chain(skipped).cloned().collect();
-
-    let is_read = problem.outcome.is_none();
-    if is_read && !reachable.is_empty() {
-        let nodes = reachable.join(", ");
-        return format!(
-            "\n  --consistency one (REST: ?consistency=one) returns the copy on {nodes}, which may \
-             be stale"
-        );
-    }
-
     if failed.is_empty() { String::new() } else { STATUS_ADVICE.to_owned() }
 }
 
@@ -380,22 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn failed_read_names_what_still_works() {
-        let text = |problem: &str| {
-            let body = format!(r#"{{"title":"T","code":"unavailable",{problem}}}"#);
-            CliError::from_response(503, body.as_bytes()).to_string()
-        };
-
-        let read = text(r#""required":2,"acked":["n1"]"#);
-        assert!(read.contains("?consistency=one) returns the copy on n1"), "{read}");
-        assert!(!text(r#""required":2,"acked":[]"#).contains("consistency"));
-
-        let known_down = text(
-            r#""acked":[],"failed":[{"node":"n1","reason":"not asked: the level cannot be met"},
-               {"node":"n2","reason":"unreachable"}]"#,
-        );
-        assert!(known_down.contains("?consistency=one) returns the copy on n1"), "{known_down}");
-
+    fn failed_listing_says_how_many_slots_remain() {
         let problem = br#"{"title":"T","code":"unavailable","unreachable_slots":["00","0f"]}"#;
         let listing = CliError::from_response(503, problem).with_listing_advice().to_string();
         assert!(listing.contains("the other 254 of 256 slots"), "{listing}");

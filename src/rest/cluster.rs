@@ -100,16 +100,20 @@ struct HintsKeptBody {
 #[schema(as = Health)]
 struct HealthBody {
     /// `healthy`: every home replica of every slot is reachable, and no member is listed in `sick`.
-    /// `degraded`: every slot can be read and written at quorum, counting fallbacks. `unavailable`:
-    /// at least one slot lacks a quorum.
+    /// `degraded`: every slot can be read and written at quorum, if necessary with its fallback.
+    /// `unavailable`: at least one slot lacks a quorum.
     #[schema(example = "healthy", value_type = String)]
     status: HealthStatus,
     /// The number of slots whose home replicas are all reachable.
     slots_full: usize,
     /// The number of slots for which at least a majority of the home replicas are reachable.
     slots_at_quorum: usize,
-    /// The number of slots with too few reachable nodes for a quorum, even with fallbacks.
+    /// The number of slots whose group has too few reachable nodes for a quorum.
     slots_unavailable: usize,
+    /// The number of slots without a reachable home replica. All others can be read and listed with
+    /// `consistency=one`.
+    #[serde(default, skip_serializing_if = "Option::is_none")] #[schema(nullable = false)]
+    slots_without_replicas: Option<usize>,
     slots_total: usize,
     members_down: Vec<NodeName>,
     /// The members that are reachable but serve no requests, for example during a rebuild. `status`
@@ -127,7 +131,7 @@ struct HealthBody {
     #[serde(default)]
     slots_without_conditions: usize,
     /// The number of slots whose reachable replicas may be missing a write that a majority
-    /// acknowledged. Watches and backups fail unless this is 0.
+    /// acknowledged. Prefix watches fail unless this is 0.
     #[serde(default)]
     slots_uncovered: usize,
     /// The `a3` command to run if the members that are down have lost their disks: `leave`,
@@ -243,6 +247,10 @@ struct PlacementBody {
     home_replicas: Vec<NodeName>,
     /// The fallbacks for unreachable home replicas, in order.
     fallbacks: Vec<NodeName>,
+    /// The fallback that counts toward a quorum, which only an even number of home replicas has.
+    /// During a topology change, the old one may be followed by a new one.
+    #[serde(default)]
+    group_fallbacks: Vec<NodeName>,
     /// The home replicas and fallbacks that are reachable now.
     reachable: Vec<NodeName>,
     /// With `copies=true`, the copy on each home replica that replied.

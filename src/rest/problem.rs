@@ -205,14 +205,6 @@ struct LineProblem {
 
 }
 
-impl FailedReplica {
-    /// Whether the replica was never contacted. Releases up to 0.4.0 do not send `skipped`, so this
-    /// falls back to checking the text of `reason`.
-    pub fn was_skipped(&self) -> bool {
-        self.skipped.unwrap_or_else(|| self.reason.starts_with("not asked"))
-    }
-}
-
 impl SomeKeys {
     const SAMPLE_SIZE_MAX: usize = 100;
 

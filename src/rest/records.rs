@@ -84,7 +84,7 @@ struct CopyBody {
 struct ListingEndBody {
     /// The number of keys and common prefixes that were listed.
     items: u64,
-    /// False if a quorum relied on a fallback, in which case the listing may be missing writes.
+    /// False if some slot was read from less than a majority of its home replicas.
     strict: bool,
     /// With `partial=true`, the slots that lacked a quorum at any point. Some of their keys may be
     /// missing.
@@ -98,10 +98,10 @@ struct ExportEndBody {
     keys: u64,
     /// The number of keys whose reachable copies are all damaged.
     damaged: u64,
-    /// False if a quorum relied on a fallback, in which case the export may be missing writes.
+    /// False if some slot was read from less than a majority of its home replicas.
     strict: bool,
-    /// Whether the export is guaranteed to include every write that a majority of the home replicas
-    /// acknowledged, even though it relied on a fallback. Present only if `strict` is false.
+    /// Whether the export is guaranteed to include every write acknowledged at `quorum` or above,
+    /// which is always the case at `quorum`. Present only if `strict` is false.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     covered: Option<bool>,
@@ -146,9 +146,7 @@ pub struct RecordBody<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub expires_at_ms: Option<u64>,
-    /// False if the quorum relied on a fallback, so the result may be stale. On three nodes with
-    /// two or three copies, however, a read at `quorum` sees every write acknowledged at `quorum`,
-    /// and such writes keep their order.
+    /// False if a fallback stood in for a home replica.
     pub strict: bool,
     /// The home replicas of the key.
     pub replicas: Vec<NodeName>,
@@ -191,10 +189,10 @@ pub struct PageBody<'a> {
     pub common_prefixes: Vec<CommonPrefixBody<'a>>,
     /// The `cursor` of the next page. Null on the last page.
     pub next: Option<String>,
-    /// False if a quorum relied on a fallback, in which case the page may be missing writes.
+    /// False if some slot was read from less than a majority of its home replicas.
     pub strict: bool,
-    /// Whether the page is guaranteed to reflect every write that a majority of the home replicas
-    /// acknowledged, even though it relied on a fallback. Present only if `strict` is false.
+    /// Whether the page is guaranteed to reflect every write acknowledged at `quorum` or above,
+    /// which is always the case at `quorum`. Present only if `strict` is false.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub covered: Option<bool>,

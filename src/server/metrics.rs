@@ -30,8 +30,8 @@ metrics::table! {
         "Epoch of this node's current topology; 0 before it has one.";
     SLOTS: Gauge = "a3_ring_slots",
         "Number of slots, by how many of their home replicas are reachable: all (`full`), \
-         a majority (`quorum`), enough for a quorum only with fallbacks (`stood_in`), or too \
-         few for any quorum (`lost`).",
+         a majority (`quorum`), enough for a quorum only with the slot's fallback (`stood_in`), \
+         or too few for a quorum (`lost`), although the level `one` may still work.",
         health: &SLOT_HEALTH_LABELS;
     SLOTS_OWNED: Gauge = "a3_ring_slots_owned",
         "Number of slots for which this node is a home replica.";

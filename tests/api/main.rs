@@ -6,6 +6,7 @@
 //! - `updates`: counters, merges, and writes that keep the expiry time
 //! - `tools`, `tfstate`: compatibility with other HTTP tools, and the Terraform backend
 //! - `outage`: a home replica fails and returns
+//! - `missing_quorum`: two of five nodes are down
 //! - `batch`, `listing`, `watch`: requests that involve many keys
 //! - `export_import`, `import_formats`, `interrupted_export_import`: export and import
 //! - `change`, `repair`, `tombstones`, `views`: topology changes, repair and the state of a cluster
@@ -31,6 +32,7 @@ mod harness;
 mod import_formats;
 mod interrupted_export_import;
 mod listing;
+mod missing_quorum;
 mod outage;
 mod proxies;
 mod repair;

@@ -90,6 +90,7 @@ async fn single_node_reports_that_it_is_healthy() {
     let health = json!({
         "status": "healthy", "slots_full": 256, "slots_at_quorum": 256, "slots_unavailable": 0, "slots_total": 256,
         "members_down": [], "hints_pending": 0,
+        "slots_without_replicas": 0,
         "sick": [], "slots_uncovered": 0, "slots_without_writes": 0, "slots_without_conditions": 0,
     });
     assert_eq!(node.get("/cluster/health").await.json(), health);

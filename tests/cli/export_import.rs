@@ -172,7 +172,7 @@ fn export_that_fails_at_once_leaves_no_file() {
     let (code, _, stderr) = run(&["export", "--host", &host]);
     assert_eq!(code, 1);
     assert!(stderr.contains("2 keys could not be exported"), "{stderr}");
-    assert!(stderr.contains("fallbacks stood in for"), "{stderr}");
+    assert!(stderr.contains("the export may be stale"), "{stderr}");
 }
 
 #[test]

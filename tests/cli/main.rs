@@ -8,6 +8,7 @@ mod faults;
 mod first_hour;
 mod forwarded;
 mod habits;
+mod listing_levels;
 mod membership;
 mod retries;
 mod several_nodes;

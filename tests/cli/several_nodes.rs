@@ -152,28 +152,14 @@ fn trace_is_shown_beside_the_result_and_the_error() {
 }
 
 #[test]
-fn sloppy_read_is_called_stale_only_where_it_can_be() {
-    for (members, copies, is_moving, level, may_be_stale) in [
-        (3, 2, false, "quorum", false),
-        (3, 3, false, "quorum", false),
-        (3, 2, false, "one", true),
-        (4, 2, false, "quorum", true),
-        (3, 1, false, "quorum", true),
-        (3, 2, true, "quorum", true),
-    ] {
-        let node = FakeNode::responding(move |request| match request.line() {
-            "GET /cluster/ring" => {
-                let moving = is_moving.then(|| json!({}));
-                let ring = json!({"members": vec![0; members], "rf": copies, "moving": moving});
-                response(200, "", ring.to_string().as_bytes())
-            }
-            _ => response(200, "A3-Strict: false\r\n", b"anas"),
-        });
+fn read_from_a_fallback_is_called_stale_only_at_one() {
+    for (level, may_be_stale) in [("quorum", false), ("one", true)] {
+        let node = FakeNode::responding(|_| response(200, "A3-Strict: false\r\n", b"anas"));
 
         let (code, stdout, stderr) = node.run(&["get", "name", "--consistency", level]);
 
         assert_eq!((code, stdout.as_str()), (0, "anas"), "{stderr}");
+        assert!(stderr.contains("not strict"), "{stderr}");
         assert_eq!(stderr.contains("may be stale"), may_be_stale, "{stderr}");
-        assert_eq!(stderr.contains("a fallback stood in"), !may_be_stale, "{stderr}");
     }
 }

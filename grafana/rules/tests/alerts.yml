@@ -132,7 +132,7 @@ tests:
           - exp_labels: {severity: critical, job: a3}
             exp_annotations:
               summary: 'Some keys cannot be served'
-              description: 'At least one node sees slots with too few reachable nodes for a quorum, even with fallbacks. Requests for their keys fail with 503.'
+              description: 'At least one node sees slots with too few reachable nodes for a quorum. Listings and requests for their keys fail with 503, but may still work with consistency=one.'
               runbook_url: docs/runbooks/slots-lost.md
   - name: A3SlotsLost stays quiet
     interval: 1m

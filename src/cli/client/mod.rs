@@ -101,6 +101,29 @@ impl KeyRequestArgs {
     }
 }
 
+/// The consistency level of a command that only lists or exports keys.
+#[derive(Clone, Copy, Debug, Default, Args)]
+pub(super) struct ListingLevelArgs {
+    /// Consistency level: quorum, or one, which needs only one replica of each key but may be stale
+    /// [default: quorum].
+    #[arg(long, value_parser = parse_listing_level)]
+    consistency: Option<Level>,
+}
+
+impl ListingLevelArgs {
+    /// Returns the query parameter for the level. The default is left out, because nodes up to
+    /// release 0.12.0 reject the parameter.
+    pub(super) fn query_parameter(self) -> Option<String> {
+        let level = self.consistency.filter(|level| *level != Level::Quorum);
+        level.map(|level| format!("consistency={level}"))
+    }
+}
+
+fn parse_listing_level(text: &str) -> Result<Level, String> {
+    let level = text.parse().ok().filter(|level| matches!(level, Level::One | Level::Quorum));
+    level.ok_or_else(|| "must be one or quorum".into())
+}
+
 /// Returns the query parameter that passes `--timeout` on to the node.
 pub(super) fn timeout_parameter(host: &Host) -> Option<String> {
     host.timeout().map(|timeout| format!("timeout={}ms", timeout.as_millis()))

@@ -172,13 +172,9 @@ fn availability_lines(health: &HealthBody) -> Vec<String> {
         lines.push(format!("{fails}: writes in {read_only} of {slots_total} slots"));
     }
     if *slots_unavailable > 0 {
-        lines
-            .push(format!("fails: reads and writes in {slots_unavailable} of {slots_total} slots"));
-        lines.push(
-            "to read those slots from a remaining copy: a3 get --consistency one \
-             (REST: ?consistency=one)"
-                .to_owned(),
-        );
+        lines.push(format!(
+            "fails: reads and writes in {slots_unavailable} of {slots_total} slots at quorum"
+        ));
     }
 
     let no_majority =
@@ -190,7 +186,10 @@ fn availability_lines(health: &HealthBody) -> Vec<String> {
     }
 
     if *slots_unavailable > 0 {
-        lines.push("fails: listings and exports; a3 ls --partial lists the other slots".to_owned());
+        lines.push(
+            "fails: listings and exports at quorum; a3 ls --partial lists the other slots"
+                .to_owned(),
+        );
     }
     if health.slots_uncovered > 0 {
         lines.push("fails: prefix watches, and backups of the cluster".to_owned());
@@ -198,7 +197,27 @@ fn availability_lines(health: &HealthBody) -> Vec<String> {
         lines.push("fails: backups of the cluster".to_owned());
     }
 
+    if *slots_unavailable > 0 {
+        lines.push(format!(
+            "with --consistency one (REST: ?consistency=one): {}",
+            describe_level_one(health)
+        ));
+    }
     lines
+}
+
+/// Says which requests still work at `one`.
+fn describe_level_one(health: &HealthBody) -> String {
+    let total = health.slots_total;
+    match health.slots_without_replicas {
+        Some(0) => "all keys can be read, written and listed; reads may be stale".to_owned(),
+        Some(slots) => format!(
+            "all keys can be written, and {} of {total} slots can be read; reads may be stale",
+            total.saturating_sub(slots)
+        ),
+        // Older nodes do not report this number.
+        None => "keys with a remaining copy can be read; reads may be stale".to_owned(),
+    }
 }
 
 /// Lists what the operator should do to make the cluster healthy again.
@@ -291,6 +310,18 @@ mod tests {
         assert_eq!(summary(&healthy, &[], false), "healthy: every key has all its replicas");
         let hints = HealthBody { hints_pending: 7, ..healthy };
         assert!(summary(&hints, &[], false).ends_with("; 7 hints to deliver"));
+    }
+
+    #[test]
+    fn summary_says_what_works_at_one() {
+        let text = |slots| {
+            let outage = health("unavailable", 179, 77, &[4, 5]);
+            summary(&HealthBody { slots_without_replicas: Some(slots), ..outage }, &[], false)
+        };
+
+        assert!(text(0).contains("fails: reads and writes in 77 of 256 slots at quorum"));
+        assert!(text(0).contains("=one): all keys can be read, written and listed"));
+        assert!(text(26).contains("=one): all keys can be written, and 230 of 256 slots can be"));
     }
 
     #[test]

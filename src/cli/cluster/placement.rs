@@ -59,7 +59,11 @@ fn render(report: &PlacementReport) -> String {
     let mut table = output::new_table(if copies.is_some() { &header } else { &header[..3] });
 
     let homes = home_replicas.iter().map(|node| (node, "home replica"));
-    for (node, role) in homes.chain(fallbacks.iter().map(|node| (node, "fallback"))) {
+    let others = fallbacks.iter().map(|node| {
+        let counts = placement.group_fallbacks.contains(node);
+        (node, if counts { "fallback (counts toward quorum)" } else { "fallback" })
+    });
+    for (node, role) in homes.chain(others) {
         let is_reachable = if reachable.contains(node) { "yes" } else { "no" };
         let mut cells = vec![node.to_string(), role.to_owned(), is_reachable.to_owned()];
         match copies {
@@ -160,6 +164,16 @@ mod tests {
             (&homes.map(Vec::from)[..], &["n2", "fallback", "yes"][..])
         );
         assert_eq!(placement_path(b"a/\xff"), "/cluster/placement?key=a%2F%FF");
+    }
+
+    #[test]
+    fn only_the_fallback_of_the_group_is_marked() {
+        let report = serde_json::json!({"fallbacks": ["n3", "n4"], "group_fallbacks": ["n3"]});
+
+        let text = render(&serde_json::from_value(report).unwrap());
+
+        let marked: Vec<&str> = text.lines().filter(|line| line.contains("quorum")).collect();
+        assert_eq!(marked, ["n3    fallback (counts toward quorum)  no"]);
     }
 
     #[test]

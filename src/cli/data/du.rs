@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use super::prefix::{fetch_page, warn_about_wildcard};
 use crate::cli::CliError;
 use crate::cli::arguments::{PrefixArgs, display_key};
-use crate::cli::client::{Client, HostArgs, block_on};
+use crate::cli::client::{Client, HostArgs, ListingLevelArgs, block_on};
 use crate::cli::output::key_progress::KeyProgress;
 use crate::cli::output::{self, Output};
 use crate::rest::{encode_key, key_bytes};
@@ -45,6 +45,8 @@ pub(in crate::cli) struct Du {
     #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u16).range(1..=10_000))]
     limit: u16,
     #[command(flatten)]
+    level: ListingLevelArgs,
+    #[command(flatten)]
     target: HostArgs,
     #[command(flatten)]
     output: Output,
@@ -72,7 +74,9 @@ impl Du {
         let mut progress = KeyProgress::new("counted");
 
         loop {
-            let page = fetch_page(&client, &self.target.host, prefix, cursor.as_deref()).await?;
+            let page =
+                fetch_page(&client, &self.target.host, prefix, self.level, cursor.as_deref())
+                    .await?;
             for item in &page.items {
                 let key = key_bytes(&item.key, item.key_base64.as_deref());
                 let bytes = item.bytes.unwrap_or(0).saturating_add(key.len() as u64);

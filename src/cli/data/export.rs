@@ -25,7 +25,7 @@ use super::lines::LineFormat;
 use crate::cli::CliError;
 use crate::cli::arguments::{KeyArg, key_parser};
 use crate::cli::client::{
-    Host, HostArgs, RESPONSE_TIMEOUT, block_on, download, next_frame_with_timeout,
+    Host, HostArgs, ListingLevelArgs, RESPONSE_TIMEOUT, block_on, download, next_frame_with_timeout,
 };
 use crate::cli::output::part_file::PartFile;
 use crate::cli::output::transfer::TransferProgressLine;
@@ -58,8 +58,10 @@ pub(in crate::cli) struct Export {
     format: Option<LineFormat>,
     /// Export from this backup file instead of a cluster, including tombstones and hints. Also
     /// accepts the a3.db of a stopped node, or a database that was set aside.
-    #[arg(long, value_name = "FILE", conflicts_with = "prefix")]
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["prefix", "consistency"])]
     backup: Option<PathBuf>,
+    #[command(flatten)]
+    level: ListingLevelArgs,
     #[command(flatten)]
     target: HostArgs,
     #[command(flatten)]
@@ -135,7 +137,10 @@ impl Export {
         let format = self.line_format();
         let prefix = self.prefix.as_ref().map_or(&[][..], |prefix| &prefix.0);
         let prefix = percent_encode(prefix, NON_ALPHANUMERIC);
-        let path = format!("/export?format={}&prefix={prefix}", format.name());
+        let mut path = format!("/export?format={}&prefix={prefix}", format.name());
+        if let Some(level) = self.level.query_parameter() {
+            path.push_str(&format!("&{level}"));
+        }
         let mut body = download(&self.target.host, &path, HeaderMap::new()).await?;
 
         let mut writer = destination.open()?;
@@ -205,19 +210,13 @@ fn print_report(
         output::print_json(&ExportReport { bytes, end })?;
     }
 
-    let Some(ExportEndBody { keys, damaged, strict, covered, .. }) = end else { return Ok(()) };
+    let Some(end @ ExportEndBody { keys, damaged, .. }) = end else { return Ok(()) };
     if !output.is_json() {
         if !is_stdout {
             eprintln!("{}, {}", pluralize(keys, "key"), human_bytes(bytes));
         }
-        if !covered.unwrap_or(*strict) {
-            eprintln!(
-                "fallbacks stood in for a home replica, so acknowledged writes may be missing"
-            );
-        } else if !strict {
-            eprintln!(
-                "fallbacks stood in for a home replica, so writes from that outage may be missing"
-            );
+        if !end.is_covered() {
+            eprintln!("some slots were read without a quorum, so the export may be stale");
         }
     }
 

@@ -5,13 +5,11 @@ use std::io::Write as _;
 use bytes::Bytes;
 use clap::Args;
 use hyper::Method;
-use serde::Deserialize;
-use serde::de::IgnoredAny;
 
 use super::trace::TraceArgs;
 use crate::cli::CliError;
 use crate::cli::arguments::{KeyArg, key_parser};
-use crate::cli::client::{Client, KeyRequestArgs, RestResponse, block_on, fetch};
+use crate::cli::client::{Client, KeyRequestArgs, RestResponse, block_on};
 use crate::cli::output::{self, Output};
 
 const EXAMPLES: &str = "Examples:
@@ -23,25 +21,9 @@ Show the version and each replica's copy:
 Show what each node did:
   a3 get color --trace";
 
-const SLOPPY_READ_WARNING: &str =
-    "a3: this read is not strict and may be stale (see: a3 explain strict)";
+const HINT_ONLY_WARNING: &str = "a3: only a fallback replied, so this read is not strict and may be stale (see: a3 explain strict)";
 const FALLBACK_NOTE: &str =
     "a3: a fallback stood in for a replica, so this read is not strict (see: a3 explain strict)";
-
-/// The parts of `GET /cluster/ring` that decide whether a sloppy read can be stale.
-#[derive(Deserialize)]
-struct RingShape {
-    members: Vec<IgnoredAny>,
-    rf: u8,
-    moving: Option<IgnoredAny>,
-}
-
-impl RingShape {
-    /// Whether any two quorums share a node, even if they rely on fallbacks.
-    fn quorums_always_overlap(&self) -> bool {
-        self.members.len() == 3 && self.rf >= 2 && self.moving.is_none()
-    }
-}
 
 /// Print the value of a key, byte for byte.
 ///
@@ -75,8 +57,12 @@ impl Get {
         let trace = self.trace.pending_trace(host, &response);
 
         if response.header("a3-strict") == Some("false") && !self.output.is_json() {
-            // Print the warning first, because the value may not end with a newline.
-            output::print_note(self.sloppy_read_note());
+            // Print the note first, because the value may not end with a newline.
+            output::print_note(if self.request.is_quorum() {
+                FALLBACK_NOTE
+            } else {
+                HINT_ONLY_WARNING
+            });
         }
 
         let response = response
@@ -98,18 +84,6 @@ impl Get {
             let _ = writeln!(std::io::stderr(), "{before}{}{after}", trace.diagram());
         }
         result
-    }
-
-    fn sloppy_read_note(&self) -> &'static str {
-        if !self.request.is_quorum() {
-            return SLOPPY_READ_WARNING;
-        }
-
-        let host = &self.request.target.host;
-        match block_on(fetch::<RingShape>(&Client::new(), host, "/cluster/ring")) {
-            Ok(ring) if ring.quorums_always_overlap() => FALLBACK_NOTE,
-            _ => SLOPPY_READ_WARNING,
-        }
     }
 
     fn print(&self, response: &RestResponse) -> Result<(), CliError> {

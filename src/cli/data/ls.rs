@@ -12,7 +12,7 @@ use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use super::prefix::warn_about_wildcard;
 use crate::cli::CliError;
 use crate::cli::arguments::{KeyArg, PrefixArgs, display_key, key_parser};
-use crate::cli::client::{Client, HostArgs, block_on, fetch, timeout_parameter};
+use crate::cli::client::{Client, HostArgs, ListingLevelArgs, block_on, fetch, timeout_parameter};
 use crate::cli::output::{self, Output};
 use crate::rest::key_bytes;
 use crate::rest::records::{ItemBody, PageBody};
@@ -62,6 +62,8 @@ pub(in crate::cli) struct Ls {
     #[arg(long)]
     partial: bool,
     #[command(flatten)]
+    level: ListingLevelArgs,
+    #[command(flatten)]
     target: HostArgs,
     #[command(flatten)]
     output: Output,
@@ -88,6 +90,9 @@ impl Ls {
             remaining =
                 remaining.saturating_sub((page.items.len() + page.common_prefixes.len()) as u64);
             result.strict &= page.strict;
+            if let Some(covered) = page.covered {
+                result.covered = Some(covered && result.covered.unwrap_or(true));
+            }
             result.unreachable_slots.extend(page.unreachable_slots.iter().cloned());
             cursor.clone_from(&page.next);
 
@@ -144,6 +149,7 @@ impl Ls {
             (None, None) => {}
         }
         query.extend(self.partial.then(|| "partial=true".to_owned()));
+        query.extend(self.level.query_parameter());
         query.extend(timeout_parameter(&self.target.host));
 
         format!("/kv?{}", query.join("&"))

@@ -7,7 +7,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::cli::CliError;
-use crate::cli::client::{Client, Host, fetch, timeout_parameter};
+use crate::cli::client::{Client, Host, ListingLevelArgs, fetch, timeout_parameter};
 use crate::cli::output::key_progress::KeyProgress;
 use crate::cli::output::{Output, from_json};
 use crate::rest::problem::ProblemBody;
@@ -55,12 +55,15 @@ pub(super) async fn fetch_page(
     client: &Client,
     host: &Host,
     prefix: &[u8],
+    level: ListingLevelArgs,
     cursor: Option<&str>,
 ) -> Result<PageBody<'static>, CliError> {
     let prefix = percent_encode(prefix, NON_ALPHANUMERIC);
     let mut path = format!("/kv?limit={LISTING_ITEMS_MAX}&prefix={prefix}");
     let cursor = cursor.map(|cursor| format!("cursor={cursor}"));
-    for parameter in cursor.into_iter().chain(timeout_parameter(host)) {
+    for parameter in
+        [cursor, level.query_parameter(), timeout_parameter(host)].into_iter().flatten()
+    {
         path.push_str(&format!("&{parameter}"));
     }
 
@@ -75,12 +78,15 @@ pub(super) fn warn_about_wildcard(prefix: &[u8], output: Output) {
 }
 
 impl PrefixDeletion<'_> {
-    /// Fetches one page of the keys to delete.
+    /// Fetches one page of the keys to delete. It is always read at `quorum`, whatever the level of
+    /// the deletes, because a stale listing would silently leave keys behind.
     pub(in crate::cli) async fn next_page(
         &self,
         cursor: Option<&str>,
     ) -> Result<PageBody<'static>, CliError> {
-        fetch_page(self.client, self.host, self.prefix, cursor).await
+        let quorum = ListingLevelArgs::default();
+        let page = fetch_page(self.client, self.host, self.prefix, quorum, cursor).await;
+        page.map_err(|error| error.with_quorum_required("deleting a prefix"))
     }
 
     /// Deletes the keys. `counts` is updated after each batch, so it is useful even after an error.

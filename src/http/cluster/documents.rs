@@ -89,6 +89,7 @@ impl From<HealthView> for HealthBody {
             slots_full: view.slots_full,
             slots_at_quorum: view.slots_at_quorum,
             slots_unavailable: view.slots_unavailable,
+            slots_without_replicas: Some(view.slots_without_replicas),
             slots_total: view.slots_total,
             members_down: node_names(&view.members_down),
             members_not_ready: node_names(&view.members_not_ready),
@@ -175,6 +176,7 @@ impl From<PlacementView> for PlacementBody {
             slot: view.slot.to_string(),
             home_replicas: node_names(&view.home_replicas),
             fallbacks: node_names(&view.fallbacks),
+            group_fallbacks: node_names(&view.group_fallbacks),
             reachable: node_names(&view.reachable),
             copies: None,
         }

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use a3_node::listing::{KeyPage, ListRequest, ListedKey};
 use a3_protocol::peers::patience::Timeout;
-use a3_types::SlotSet;
 use a3_types::limits::LISTING_ITEMS_MAX;
+use a3_types::{Level, SlotSet};
 use axum::extract::State;
 use axum::http::{HeaderMap, Uri};
 use axum::response::Response;
@@ -18,12 +18,12 @@ use bytes::Bytes;
 use super::writer::{CSV_HEADER, write_csv_row};
 use super::{CSV, FORMAT, NDJSON, TransferFormat};
 use crate::http::Api;
-use crate::http::kv::list::{CURSOR, encode_cursor};
+use crate::http::kv::list::{CURSOR, LISTING_LEVEL_HELP, encode_cursor};
 use crate::http::kv::list_documents::{slot_names, write_line};
 use crate::http::kv::list_stream::{PageTimeouts, PageWriter, check_running, stream_pages};
 use crate::http::problem::{Code, Problem};
 use crate::http::request::accept::strictly_prefers;
-use crate::http::request::parameter::{FLAG, PREFIX};
+use crate::http::request::parameter::{FLAG, LISTING_LEVEL, PREFIX};
 use crate::http::request::query::parameters;
 use crate::http::request::shares::Requester;
 use crate::rest::records::{ErrorLine, ExportEndBody, ExportEndLine, ExportLineBody, RecordLine};
@@ -49,6 +49,7 @@ parameters! {
             "Stops the export after about 50,000 keys or 64 MiB. To continue, pass the last line's \
              `next` value as `cursor`. Not supported for CSV.";
         cursor: Bytes = CURSOR, "The previous part's `next` value, valid on any node.";
+        consistency: Level = LISTING_LEVEL, LISTING_LEVEL_HELP;
         partial: bool = FLAG,
             "Skips slots that lack a quorum and lists them in `unreachable_slots`. Not supported \
              for CSV.";
@@ -58,9 +59,9 @@ parameters! {
 /// Export all keys
 ///
 /// Returns all live keys and their values, sorted bytewise by key. Use `POST /import` to load the
-/// result into this or another cluster. An export reads at `quorum` and is not a point-in-time
-/// snapshot. Keys that exist throughout the export appear exactly once, while keys written or
-/// deleted during the export may or may not appear.
+/// result into this or another cluster. An export is not a point-in-time snapshot. Keys that exist
+/// throughout the export appear exactly once, while keys written or deleted during the export may
+/// or may not appear.
 ///
 /// The default format is JSON Lines. The last line is `{"end":{...}}` on success or `{"error":...}`
 /// on failure. If neither is present, the connection was interrupted.
@@ -137,7 +138,7 @@ fn parse_export_request(
         limit: LISTING_ITEMS_MAX,
         values: true,
         partial,
-        level: a3_types::Level::Quorum,
+        level: params.consistency.unwrap_or(Level::Quorum),
     };
     Ok((request, format, is_part))
 }

@@ -6,8 +6,8 @@ use std::time::Duration;
 use a3_node::listing::{KeyPage, ListRequest};
 use a3_protocol::listing::position_after;
 use a3_protocol::peers::patience::Timeout;
-use a3_types::Key;
 use a3_types::limits::{DELIMITER_BYTES_MAX, KEY_BYTES_MAX, LISTING_ITEMS_MAX};
+use a3_types::{Key, Level};
 use axum::extract::State;
 use axum::http::header::{CONTENT_TYPE, LINK, VARY};
 use axum::http::{HeaderMap, HeaderValue, Uri};
@@ -26,7 +26,7 @@ use crate::http::problem::Problem;
 use crate::http::request::accept::prefers;
 use crate::http::request::cursor::{self, CursorKind};
 use crate::http::request::parameter::{
-    FLAG, PREFIX, ParameterKind, TIMEOUT, custom_format, string_schema,
+    FLAG, LISTING_LEVEL, PREFIX, ParameterKind, TIMEOUT, custom_format, string_schema,
 };
 use crate::http::request::query::parameters;
 use crate::http::request::shares::Requester;
@@ -36,6 +36,10 @@ use crate::rest::records::{ListingEndBody, ListingEndLine, ListingLineBody, Page
 
 const DEFAULT_PAGE_SIZE: usize = 100;
 const NDJSON: &str = "application/x-ndjson";
+
+pub(in crate::http) const LISTING_LEVEL_HELP: &str = "Which nodes are read for each slot. `quorum` \
+    (default): a majority of the slot's group, so the result reflects every write that was \
+    acknowledged at `quorum` or above. `one`: a single home replica, so the result may be stale.";
 
 pub(in crate::http) fn routes() -> OpenApiRouter<Arc<ApiState>> {
     OpenApiRouter::new().routes(routes!(list))
@@ -56,6 +60,7 @@ parameters! {
              contain the delimiter after the prefix are rolled up into a common prefix, which \
              extends through the first such delimiter and is listed once.";
         values: bool = FLAG, "Includes each key's value in the listing.";
+        consistency: Level = LISTING_LEVEL, LISTING_LEVEL_HELP;
         partial: bool = FLAG,
             "Skips slots that lack a quorum and lists them in `unreachable_slots` instead of \
              returning 503.";
@@ -101,8 +106,8 @@ const DELIMITER: ParameterKind<Bytes> = ParameterKind::new(
 
 /// List keys
 ///
-/// Lists keys across the whole cluster, sorted bytewise. Each slot needs a quorum, which may
-/// include fallbacks as long as at least one home replica replies.
+/// Lists keys across the whole cluster, sorted bytewise. Each slot needs a quorum, or just one home
+/// replica with `consistency=one`.
 ///
 /// A page ends when it reaches `limit` entries or about 1 MiB, or after 10,000 keys have been
 /// examined. It may therefore be short or even empty while more keys remain, so keep paging until
@@ -192,7 +197,7 @@ fn parse_list_request(
         },
         values: params.values.unwrap_or_default(),
         partial: params.partial.unwrap_or_default(),
-        level: a3_types::Level::Quorum,
+        level: params.consistency.unwrap_or(Level::Quorum),
     };
     Ok((request, params.timeout))
 }
@@ -203,7 +208,7 @@ pub(in crate::http) fn encode_cursor(position: &[u8]) -> String {
 
 /// Returns a `Link` header that points to the next page.
 fn next_page_link(request: &ListRequest, cursor: &str) -> Option<HeaderValue> {
-    let ListRequest { prefix, delimiter, from: _, limit, values, partial, level: _ } = request;
+    let ListRequest { prefix, delimiter, from: _, limit, values, partial, level } = request;
 
     let mut query = String::new();
     for (name, bytes) in [("prefix", prefix), ("delimiter", delimiter)] {
@@ -215,6 +220,9 @@ fn next_page_link(request: &ListRequest, cursor: &str) -> Option<HeaderValue> {
         if is_set {
             query.push_str(&format!("{name}=true&"));
         }
+    }
+    if *level != Level::Quorum {
+        query.push_str(&format!("consistency={level}&"));
     }
 
     format!("</kv?{query}limit={limit}&cursor={cursor}>; rel=\"next\"").parse().ok()
@@ -282,6 +290,7 @@ mod tests {
             limit: 7,
             values: true,
             partial: true,
+            level: Level::Quorum,
         };
         assert_eq!(request, expected);
 

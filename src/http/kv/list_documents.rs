@@ -1,19 +1,14 @@
-//! Converts the results of a listing to JSON: a single page, the lines of a stream, or an error.
+//! Converts the results of a listing to JSON: a single page, or the lines of a stream.
 
 use std::borrow::Cow;
 
-use a3_node::kv::request::FailureKind;
-use a3_node::listing::{KeyPage, ListedKey, ListingFailure};
-use a3_protocol::peers::patience::Timeout;
-use a3_types::{Slot, SlotSet, text};
+use a3_node::listing::{KeyPage, ListedKey};
+use a3_types::{SlotSet, text};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use serde::Serialize;
 
-use super::admission::no_permit_problem;
-use crate::http::problem::{Code, Problem};
-use crate::http::response::wait::Wait;
 use crate::rest::encode_key;
 use crate::rest::records::{CommonPrefixBody, ItemBody, ListingEndBody, PageBody};
 
@@ -79,30 +74,6 @@ impl ListingEndBody {
             }
         }
     }
-}
-
-pub(super) fn to_problem(failure: ListingFailure, timeout: Timeout) -> Problem {
-    let ListingFailure { kind, slots, failed } = failure;
-    let code = match kind {
-        FailureKind::NotReady => return Problem::new(Code::NotReady, kind.to_string()),
-        FailureKind::TimedOut => Code::TimedOut,
-        _ if slots.is_empty() => return no_permit_problem(),
-        _ => Code::Unavailable,
-    };
-
-    let slots = slot_names(slots);
-    let detail = match slots.len() {
-        0 => format!(
-            "{kind}: timed out before any keys were listed. {}",
-            Wait::from(timeout).advice()
-        ),
-        Slot::COUNT => format!("{kind}: no slot has a quorum of replicas available"),
-        count => format!(
-            "{kind}: {count} of 256 slots lack a quorum of replicas; use GET /kv?partial=true to \
-             list the keys in the other slots"
-        ),
-    };
-    Problem::new(code, detail).with_unreachable_slots(slots, failed)
 }
 
 /// Appends a line for each key and common prefix on the page, merged in bytewise order.

@@ -9,7 +9,7 @@ use a3_types::limits::{VALUE_BYTES_CEILING, transfer_time};
 use a3_types::text::{escaped_bytes_max, json_bytes_max};
 use tokio::time::Instant;
 
-use super::list_documents::to_problem;
+use super::list_failure::listing_problem;
 use crate::http::ApiState;
 use crate::http::problem::Problem;
 use crate::http::request::shares::Requester;
@@ -34,7 +34,8 @@ impl PageReader {
         let deadline = Instant::now() + memory_timeout;
         let read = || async {
             let page = node.list(self.request.clone(), self.timeout.starting_at(Instant::now()));
-            page.await.map_err(|failure| to_problem(failure, self.timeout))
+            page.await
+                .map_err(|failure| listing_problem(failure, self.request.level, self.timeout, node))
         };
 
         let page = read().await?;

@@ -6,6 +6,7 @@ pub(super) mod admission;
 pub(super) mod batch;
 pub(super) mod list;
 pub(super) mod list_documents;
+mod list_failure;
 mod list_pages;
 pub(super) mod list_stream;
 mod patch;
@@ -67,8 +68,9 @@ const TIMEOUT_HELP: &str = "The timeout for the operation, from 50ms to 60s. The
     node's REQUEST_TIMEOUT, which is extended for large values, distant replicas and nodes that \
     are slow but alive.";
 const WRITE_LEVEL_HELP: &str = "Which nodes must store the write on disk before it is \
-    acknowledged. `one`: any one node. `quorum` (default): a majority of the home replicas, with \
-    fallbacks standing in for unreachable ones. `all`: every home replica, without fallbacks. \
+    acknowledged. `one`: any one node. `quorum` (default): a majority of the key's group, which \
+    consists of its home replicas, plus one fixed fallback if their number is even. `all`: every \
+    home replica, without fallbacks. \
     `linearizable`: a majority of the home replicas, without fallbacks; the write is ordered with \
     respect to conditional writes and linearizable reads. A write with a condition or an \
     `Idempotency-Key` is always linearizable, so requesting `one` or `all` for it returns 400.";
@@ -79,8 +81,10 @@ parameters! {
     GetParameters {
         consistency: Level = LEVEL,
             "Which replicas the read waits for. `one`: the first home replica that replies, so the \
-             read may miss writes. `quorum` (default): a majority of the home replicas, with \
-             fallbacks standing in for unreachable ones. If copies differ, the newest one is \
+             read may miss writes. `quorum` (default): a majority of the key's group, so the \
+             read sees every write that was acknowledged at `quorum` or above. The group consists \
+             of the home replicas, plus one fixed fallback if their number is even. If copies \
+             differ, the newest one is \
              written to a majority before the read returns it. `all`: every home replica, without \
              fallbacks. `linearizable`: a majority of the home replicas, without fallbacks. A \
              linearizable read sees every previously acknowledged write that was linearizable, was \
@@ -161,10 +165,7 @@ const VIEW_PARAMETER: ParameterKind<()> = ParameterKind::new(
                 ("A3-Version" = String, description = "The version."),
                 (
                     "A3-Strict" = bool,
-                    description = "False if the quorum relied on a fallback, so the result may be \
-                        stale. On three nodes with two or three copies, however, a read at \
-                        `quorum` sees every write acknowledged at `quorum`, and such writes keep \
-                        their order."
+                    description = "False if a fallback stood in for a home replica."
                 ),
                 ("Last-Modified" = String, description = "The time when the value was written."),
                 (
@@ -218,10 +219,7 @@ pub(super) async fn get(State(api): Api, request: Request) -> Result<Response, P
                 ("A3-Version" = String, description = "The version."),
                 (
                     "A3-Strict" = bool,
-                    description = "False if the quorum relied on a fallback, so the result may be \
-                        stale. On three nodes with two or three copies, however, a read at \
-                        `quorum` sees every write acknowledged at `quorum`, and such writes keep \
-                        their order."
+                    description = "False if a fallback stood in for a home replica."
                 ),
                 ("Content-Length" = u64, description = "The length of the value in bytes."),
                 ("Last-Modified" = String, description = "The time when the value was written."),

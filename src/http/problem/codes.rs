@@ -226,6 +226,8 @@ codes! {
         "Too few replicas are reachable for the consistency level. `required` is the number of \
          replies needed, `acked` lists the home replicas that replied, and `failed` explains why \
          the others did not. While a slot is moving, both its old and its new replicas must reply. \
+         At `quorum`, only the home replicas count, plus one fixed fallback if their number is \
+         even. `detail` names the missing nodes, and says whether `consistency=one` would work. \
          With only two copies, both are needed for conditional writes, linearizable requests and \
          requests with an Idempotency-Key. To keep such requests working while a node is down, run \
          `a3 replication-factor 3`.";

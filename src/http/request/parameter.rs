@@ -79,6 +79,13 @@ pub(in crate::http) const PAXOS_WRITE_LEVEL: ParameterKind<Level> = ParameterKin
     || string_enum(["quorum", "linearizable"]),
 );
 
+/// The consistency levels that are valid for a listing or an export.
+pub(in crate::http) const LISTING_LEVEL: ParameterKind<Level> = ParameterKind::new(
+    "one or quorum; listings and exports support no other level",
+    |text| (LEVEL.parse)(text).filter(|level| matches!(level, Level::One | Level::Quorum)),
+    || string_enum(["one", "quorum"]),
+);
+
 pub(in crate::http) const PREFIX: ParameterKind<Bytes> = ParameterKind::new(
     "at most 1024 bytes long, like a key",
     |bytes| (bytes.len() <= KEY_BYTES_MAX).then(|| Bytes::copy_from_slice(bytes)),

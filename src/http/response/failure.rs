@@ -5,6 +5,7 @@ use a3_protocol::topology::ring::Placement;
 use a3_types::ReplyError::{NewerVersion, NoReply, NotAsked};
 use a3_types::{Degradation, Level, NodeNum, PeerError, Refusal, ReplyError, UpdateError, Version};
 
+use super::missing::explain_missing_quorum;
 use super::wait::{TIMEOUT_ADVICE, Wait};
 use crate::http::problem::{Code, Problem};
 
@@ -47,9 +48,11 @@ pub(in crate::http) fn failure_problem(
 
     let problem = match failure.kind {
         FailureKind::Unavailable => {
-            Problem::new(Code::Unavailable, explain_shortage(&failure, advice))
+            Problem::new(Code::Unavailable, explain_shortage(operation, &failure, advice))
         }
-        FailureKind::TimedOut => Problem::new(Code::TimedOut, explain_shortage(&failure, advice)),
+        FailureKind::TimedOut => {
+            Problem::new(Code::TimedOut, explain_shortage(operation, &failure, advice))
+        }
         FailureKind::DiskFull => Problem::new(Code::DiskFull, describe_shortage(&failure)),
         FailureKind::ClockSkew { .. } => Problem::new(Code::ClockSkew, failure.kind.to_string()),
         FailureKind::NotReady => Problem::new(Code::NotReady, failure.kind.to_string()),
@@ -109,19 +112,29 @@ pub(in crate::http) fn condition_failed(version: Option<&Version>) -> Problem {
     Problem::new(Code::PreconditionFailed, detail)
 }
 
-/// Like [`describe_shortage`], but also suggests a longer timeout if that could have helped.
-fn explain_shortage(failure: &Failure, advice: &str) -> String {
-    let description = describe_shortage(failure);
-    if could_succeed_later(failure) { format!("{description}. {advice}") } else { description }
+/// Like [`describe_shortage`], but also names the missing nodes, and suggests the level `one` or a
+/// longer timeout if that could have helped.
+fn explain_shortage(operation: FailedOperation, failure: &Failure, advice: &str) -> String {
+    let mut sentences = vec![describe_shortage(failure)];
+    sentences.extend(explain_missing_quorum(operation, failure));
+    if could_succeed_later(failure) {
+        sentences.push(advice.to_owned());
+    }
+    sentences.join(". ")
 }
 
-/// Whether some replicas were merely late, and enough remain without those that really failed.
+/// Whether some nodes were merely late, and enough remain without those that really failed.
 fn could_succeed_later(failure: &Failure) -> bool {
     let Failure { failed, level, placement: Some(placement), .. } = failure else { return false };
     let may_ack = |error: &ReplyError| error.is_late() || *error == NewerVersion;
     let is_usable = |node| failed.iter().all(|(other, error)| *other != node || may_ack(error));
+    let is_late = |node| failed.iter().any(|(other, error)| *other == node && error.is_late());
 
-    failed.iter().any(|(_, error)| error.is_late()) && placement.meets(*level, is_usable)
+    let has_enough = placement.groups().all(|group| {
+        let late_fallbacks = placement.stand_ins(group, *level).filter(|node| is_late(*node));
+        late_fallbacks.count() >= group.shortfall(*level, is_usable)
+    });
+    has_enough && failed.iter().any(|(_, error)| error.is_late())
 }
 
 /// Explains why too few replicas took part in an operation, and what can be done about it.
@@ -185,6 +198,8 @@ fn describe_shortage(failure: &Failure) -> String {
     let is_replica_lost = errors().any(is_unreachable) || disk_faults().count() == 1;
     if is_moving {
         text.push_str(" (a topology change is moving the key)");
+    } else if *level == Level::Quorum && placement.has_new_group() {
+        text.push_str(" (a topology change is replacing the key's fallback, so both are needed)");
     } else if *level == Level::Linearizable && total == 2 && is_replica_lost {
         text.push_str(&format!(". {THIRD_COPY_ADVICE}"));
     }
@@ -430,7 +445,8 @@ mod tests {
         let advises = |reasons: &[&str]| {
             let failure =
                 failure(FailureKind::TimedOut, Level::Linearizable, &[&[1, 2, 3]], reasons);
-            explain_shortage(&failure, TIMEOUT_ADVICE).ends_with(TIMEOUT_ADVICE)
+            explain_shortage(FailedOperation::Write, &failure, TIMEOUT_ADVICE)
+                .ends_with(TIMEOUT_ADVICE)
         };
 
         assert!(advises(&["timed out"]));

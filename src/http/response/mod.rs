@@ -5,6 +5,7 @@ pub(super) mod date;
 pub(super) mod documents;
 pub(super) mod event_stream;
 pub(super) mod failure;
+pub(super) mod missing;
 pub(super) mod wait;
 
 use std::time::{Duration, UNIX_EPOCH};

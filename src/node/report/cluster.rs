@@ -7,7 +7,7 @@ use a3_ports::NodeState;
 use a3_protocol::peers::service::{ServiceLevel, can_serve_conditional_writes, can_serve_writes};
 use a3_protocol::topology::recovery;
 use a3_protocol::topology::ring::{Ring, SlotHealth};
-use a3_types::{Hlc, Key, Member, NodeNum, Slot};
+use a3_types::{Hlc, Key, Level, Member, NodeNum, Slot};
 
 use crate::Node;
 use crate::member_states::MemberStates;
@@ -133,6 +133,7 @@ impl Node {
             slots_full: slots.fully_available,
             slots_at_quorum: slots.fully_available + slots.quorum_only,
             slots_unavailable: slots.unavailable,
+            slots_without_replicas: placements().filter(|p| !p.meets(Level::One, serves)).count(),
             slots_total: Slot::COUNT,
             slots_uncovered: placements().filter(|p| !p.overlaps_every_majority(serves)).count(),
             needs_recovery: recovery::is_needed_if_members_lost(ring.topology(), &down, &not_ready),
@@ -175,7 +176,18 @@ impl Node {
         let token = ring.token(key);
         let placement = ring.placement(token.slot());
         let home_replicas = placement.home_replicas().to_vec();
-        let preference_list = home_replicas.iter().chain(&placement.fallbacks);
+        let mut group_fallbacks: Vec<NodeNum> =
+            placement.groups().filter_map(|group| group.fallback).collect();
+        group_fallbacks.dedup();
+
+        // A member that joins or leaves is a fallback only if it belongs to one of the groups.
+        let mut fallbacks = placement.fallbacks.clone();
+        for node in &group_fallbacks {
+            if !fallbacks.contains(node) && !placement.is_home(*node) {
+                fallbacks.push(*node);
+            }
+        }
+        let preference_list = home_replicas.iter().chain(&fallbacks);
 
         Some(PlacementView {
             key: key.clone(),
@@ -185,7 +197,8 @@ impl Node {
                 .copied()
                 .filter(|n| self.parts.health.is_reachable(*n))
                 .collect(),
-            fallbacks: placement.fallbacks.clone(),
+            fallbacks,
+            group_fallbacks,
             home_replicas,
         })
     }

@@ -66,9 +66,9 @@ pub struct ClusterView {
 pub enum ClusterHealth {
     /// Every home replica of every slot is reachable and ready, and no member is degraded.
     Healthy,
-    /// Every slot can be read and written at quorum, if necessary with fallbacks.
+    /// Every slot can be read and written at quorum, if necessary with its group's fallback.
     Degraded,
-    /// Some slot cannot be read or written at quorum, even with fallbacks.
+    /// Some slot cannot be read or written at quorum.
     Unavailable,
 }
 
@@ -79,8 +79,10 @@ pub struct HealthView {
     pub slots_full: usize,
     /// Slots with a majority of home replicas reachable, including those with all of them.
     pub slots_at_quorum: usize,
-    /// Slots that cannot be served at quorum, even with fallbacks.
+    /// Slots that have no quorum in their group.
     pub slots_unavailable: usize,
+    /// Slots that cannot even be read at `one`, because no home replica is reachable.
+    pub slots_without_replicas: usize,
     pub slots_total: usize,
     pub members_down: Vec<NodeNum>,
     /// Members that reply but serve no requests. The slot counts treat them as unreachable.
@@ -92,7 +94,7 @@ pub struct HealthView {
     /// Slots that cannot accept conditional writes.
     pub slots_without_conditions: usize,
     /// The number of slots with so few reachable replicas that a read could miss a write
-    /// acknowledged by a majority. Watches and backups fail for these slots.
+    /// acknowledged by a majority. Prefix watches fail for these slots.
     pub slots_uncovered: usize,
     /// Whether the cluster would need `a3 recover` if the members that are down never came back.
     pub needs_recovery: bool,
@@ -111,6 +113,8 @@ pub struct PlacementView {
     pub slot: Slot,
     pub home_replicas: Vec<NodeNum>,
     pub fallbacks: Vec<NodeNum>,
+    /// The fallbacks that count toward a quorum: at most one for each of the slot's groups.
+    pub group_fallbacks: Vec<NodeNum>,
     /// The home replicas and fallbacks that are currently reachable.
     pub reachable: Vec<NodeNum>,
 }

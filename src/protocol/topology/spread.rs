@@ -5,11 +5,14 @@
 //! leaving or have a weight of zero own no slots and are ignored.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use a3_types::text::pluralize;
-use a3_types::{Member, NodeNum, Slot, Topology};
+use a3_types::{Level, Member, NodeNum, Slot, Topology};
 
+use super::group::Group;
 use super::planner;
+use super::ring::Ring;
 
 /// How many slots a member owns, compared with its fair share.
 #[derive(Clone, Debug, PartialEq)]
@@ -174,7 +177,44 @@ fn zone_warnings(
         }
         _ => {}
     }
+    if zones.len() > 1 && copies > 1 {
+        warnings.extend(zone_loss_warning(topology, &names));
+    }
     warnings
+}
+
+/// Warns if the loss of one of these zones would leave slots without a quorum.
+fn zone_loss_warning(topology: &Topology, zones: &[&str]) -> Option<String> {
+    let ring = Ring::new(Arc::new(topology.clone()));
+    let new_groups = Slot::all().filter_map(|slot| ring.placement(slot).groups().last());
+    let groups: Vec<Group<'_>> = new_groups.collect();
+
+    let mut losses = Vec::new();
+    let mut fallback_would_help = true;
+    for &zone in zones {
+        let survives =
+            |node| topology.member(node).is_some_and(|m| m.zone.as_deref() != Some(zone));
+        let mut stopped = 0;
+        for group in &groups {
+            let shortfall = group.shortfall(Level::Quorum, survives);
+            stopped += usize::from(shortfall > usize::from(group.fallback.is_some_and(survives)));
+            // Only an even number of home replicas has a fallback, and it replaces just one.
+            fallback_would_help &= shortfall <= usize::from(group.homes.len().is_multiple_of(2));
+        }
+        if stopped > 0 {
+            losses.push(format!("zone {zone} ({})", pluralize(stopped, "slot")));
+        }
+    }
+    if losses.is_empty() {
+        return None;
+    }
+
+    let advice = if fallback_would_help {
+        "add a node of weight 0 in a third zone, which stores only hints"
+    } else {
+        "add nodes with a weight above 0 in another zone"
+    };
+    Some(format!("losing {} would leave slots without a quorum: {advice}", losses.join(" or ")))
 }
 
 /// Whether a zone has more than one copy of the slot.
@@ -196,6 +236,7 @@ mod tests {
     use crate::topology::bootstrap::first_topology;
     use crate::topology::change::{self, TopologyRequest};
     use crate::topology::slot_moves::tests::founder;
+    use crate::topology::testing::newcomer;
 
     /// Returns a cluster whose members are in these zones; `-` means no zone.
     fn in_zones(zones: &str, rf: u8) -> Topology {
@@ -246,21 +287,21 @@ mod tests {
         assert_eq!((spread.even, spread.narrow), (false, 0));
         let warnings = spread.warnings.join("\n");
         assert!(warnings.contains("n3 has 256 slots instead of 17"), "{warnings}");
-        assert!(spread.warnings.len() == 1, "{warnings}");
+        assert!(spread.warnings.len() == 2, "{warnings}");
     }
 
     #[test]
     fn too_few_zones_or_members_cause_a_warning() {
         assert_eq!(warnings("a b c", 3), Vec::<String>::new());
         assert_eq!(
-            warnings("a b", 3),
-            ["the replication factor is 3, but each key has 2 copies, because the cluster has \
-                 2 members with slots"]
+            warnings("a b", 3)[1],
+            "the replication factor is 3, but each key has 2 copies, because the cluster has 2 \
+             members with slots"
         );
         assert_eq!(
-            warnings("a b a b", 3),
-            ["2 zones are not enough for 3 copies: 256 of 256 slots have two or more copies \
-                 in one zone"]
+            warnings("a b a b", 3)[0],
+            "2 zones are not enough for 3 copies: 256 of 256 slots have two or more copies in one \
+             zone"
         );
         assert_eq!(
             warnings("a a a", 2),
@@ -274,6 +315,36 @@ mod tests {
     }
 
     #[test]
+    fn node_of_weight_zero_is_advised_exactly_where_it_survives_the_loss_of_a_zone() {
+        let zone_loss = |topology: &Topology| {
+            let warnings = SlotDistribution::from_topology(topology).warnings;
+            warnings.into_iter().find(|warning| warning.contains("without a quorum"))
+        };
+
+        for (zones, rf, helps) in [
+            ("a b", 2, true),
+            ("a a b", 2, true),
+            ("a a b b", 2, true),
+            ("a a b b", 4, true),
+            ("a a b b", 3, false),
+            ("a a a b", 4, false),
+        ] {
+            let before = in_zones(zones, rf);
+            let mut third = newcomer(9, 9);
+            third.zone = Some("c".into());
+            third.weight = 0;
+            let joining = change::begin(&before, &TopologyRequest::Join(third)).unwrap();
+            let after = change::complete(&joining).unwrap();
+
+            let warning = zone_loss(&before).unwrap();
+            assert_eq!(warning.contains("weight 0 in a third zone"), helps, "{warning}");
+            assert_eq!(zone_loss(&joining).is_none(), helps, "{zones}, {rf}");
+            assert_eq!(zone_loss(&after).is_none(), helps, "{zones}, {rf}");
+        }
+        assert_eq!(zone_loss(&in_zones("a a b b c c", 2)), None);
+    }
+
+    #[test]
     fn slots_in_fewer_zones_than_possible_are_counted() {
         let mut topology = in_zones("a a b b", 2);
         assert_eq!(SlotDistribution::from_topology(&topology).narrow, 0);
@@ -282,7 +353,7 @@ mod tests {
         let spread = SlotDistribution::from_topology(&topology);
         assert_eq!(spread.narrow, 1);
         assert!(
-            spread.warnings[0].starts_with("1 of 256 slots have copies that span fewer zones"),
+            spread.warnings[1].starts_with("1 of 256 slots have copies that span fewer zones"),
             "{spread:?}"
         );
     }

@@ -353,9 +353,11 @@ impl<'a> Comparison<'a> {
         };
         let path =
             format!("/kv?values=true&timeout=10s&limit={LISTING_ITEMS_MAX}&prefix={prefix}{start}");
-        let page: ListingPage = fetch(self.client, self.host, &path).await?;
+        let page: ListingPage = fetch(self.client, self.host, &path)
+            .await
+            .map_err(|error| error.with_quorum_required("comparing the keys"))?;
 
-        // If too few replicas contributed to the page, it may list values that have been deleted.
+        // A node up to release 0.12.0 may list too few replicas, and thus values that were deleted.
         if !page.covered.unwrap_or(page.strict) {
             let reason = "too many replicas are down to compare the keys; start the members that \
                  a3 status shows as down";

@@ -235,12 +235,5 @@ fn print_report(
     }
 
     let state = if manifest.complete { "every slot is covered" } else { "incomplete" };
-    output::print_line(&format!("{dir}\n{}: {state}", format_size(manifest)))?;
-    if let Some(warning) = manifest.outage_warning() {
-        output::print_note(&format!(
-            "{warning} Take another backup once all members are back. If they are only slow or far \
-             apart, raise --timeout."
-        ));
-    }
-    Ok(())
+    output::print_line(&format!("{dir}\n{}: {state}", format_size(manifest)))
 }

@@ -41,11 +41,10 @@ pub(super) struct Manifest {
     pub(super) complete: bool,
     /// The slots that lost their quorum during the backup. Some of their keys may be missing.
     pub(super) missing_slots: Vec<String>,
-    /// False if a fallback stood in for an unreachable home replica during the backup. Writes made
-    /// while that replica was unreachable may then be missing.
+    /// False if a fallback stood in for an unreachable home replica during the backup.
     pub(super) strict: bool,
     /// Whether the backup contains every write that a majority acknowledged, despite relying on
-    /// fallbacks. Present only if `strict` is false.
+    /// fallbacks. Present only if `strict` is false, and false only with nodes up to release 0.12.0.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) covered: Option<bool>,
     pub(super) keys: u64,
@@ -82,15 +81,6 @@ impl Manifest {
     /// acknowledged.
     pub(super) fn covers_acknowledged_writes(&self) -> bool {
         self.covered.unwrap_or(self.strict)
-    }
-
-    /// Returns a warning if members were unreachable or slow during an otherwise complete backup.
-    /// They may have kept accepting writes on the other side of a partition.
-    pub(super) fn outage_warning(&self) -> Option<&'static str> {
-        (!self.strict && self.covers_acknowledged_writes()).then_some(
-            "Some members were unreachable during the backup, or replied too slowly. Writes from \
-             that outage may be missing.",
-        )
     }
 
     pub(super) fn total_bytes(&self) -> u64 {

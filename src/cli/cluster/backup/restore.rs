@@ -205,7 +205,7 @@ impl Restore<'_> {
             output::format_time(Some(manifest.started_ms))
         ));
 
-        for warning in [warning, manifest.outage_warning()].into_iter().flatten() {
+        if let Some(warning) = warning {
             self.print_note(warning);
             report.warn(warning);
         }

@@ -345,7 +345,7 @@ fn failures(report: &StatusReport) -> Vec<String> {
 
     let unavailable = report.health.slots_unavailable;
     if unavailable > 0 {
-        problems.push(format!("{} cannot be served", pluralize(unavailable, "slot")));
+        problems.push(format!("{} cannot be served at quorum", pluralize(unavailable, "slot")));
     }
     problems
 }
