@@ -134,7 +134,7 @@ impl Node {
         let anti_entropy = AntiEntropy::new(&parts);
         let consensus = TopologyConsensus::new(&parts);
         let handoff = Handoff::new(&parts);
-        let slot_transfer = SlotTransfer::new(&parts, &consensus, &handoff, {
+        let slot_transfer = SlotTransfer::new(&parts, &consensus, &handoff.backlog, {
             let replica = Arc::clone(&replica);
             move || replica.drain_older_epochs()
         });

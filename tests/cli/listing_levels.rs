@@ -2,7 +2,8 @@
 
 use crate::fake::{FakeNode, response};
 
-const EMPTY_PAGE: &str = r#"{"items":[],"next":null,"strict":false,"covered":false}"#;
+const EMPTY_PAGE: &str =
+    r#"{"items":[],"common_prefixes":[],"next":null,"strict":false,"covered":false}"#;
 const NO_QUORUM: &str = r#"{"title":"Not enough replicas","code":"unavailable",
     "detail":"77 of 256 slots lack a quorum (missing: n4, n5). Use --consistency one",
     "failed":[{"node":"n4","reason":"unreachable"}]}"#;

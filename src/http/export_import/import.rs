@@ -39,7 +39,8 @@ use crate::http::request::parameter::{FLAG, PREFIX};
 use crate::http::request::query::parameters;
 use crate::http::request::sender::TokenHolder;
 use crate::http::request::shares::Requester;
-use crate::http::response::failure::{FailedOperation, failure_problem};
+use crate::http::response::failure::failure_problem;
+use crate::http::response::operation::FailedOperation;
 use crate::http::{Api, ApiState};
 use crate::rest::problem::ImportBody;
 

@@ -14,7 +14,8 @@ use crate::http::ApiState;
 use crate::http::problem::Problem;
 use crate::http::request::shares::Requester;
 use crate::http::response::budget::{ResponseMemory, estimated_json_bytes};
-use crate::http::response::failure::{self, FailedOperation};
+use crate::http::response::failure;
+use crate::http::response::operation::FailedOperation;
 
 pub(super) struct PageReader {
     pub(super) api: Arc<ApiState>,

@@ -10,7 +10,8 @@ use a3_types::{Condition, EntityTags, Key, Level, Ttl, Update};
 use super::write_kind::WriteKind;
 use crate::http::ApiState;
 use crate::http::problem::Code;
-use crate::http::response::failure::{FailedOperation, failure_problem};
+use crate::http::response::failure::failure_problem;
+use crate::http::response::operation::FailedOperation;
 
 /// An operation whose request has been recorded and whose response is still to come. Outside of
 /// `a3 dev`, all of its methods do nothing.

@@ -6,6 +6,7 @@ use a3_types::ReplyError::{NewerVersion, NoReply, NotAsked};
 use a3_types::{Degradation, Level, NodeNum, PeerError, Refusal, ReplyError, UpdateError, Version};
 
 use super::missing::explain_missing_quorum;
+use super::operation::FailedOperation;
 use super::wait::{TIMEOUT_ADVICE, Wait};
 use crate::http::problem::{Code, Problem};
 
@@ -25,13 +26,6 @@ const IMPORT_TIMEOUT_ADVICE: &str =
 /// Explains how a write's outcome can be unknown even though no replica has failed.
 const CONCURRENT_WRITE_DETAIL: &str = "another node wrote this key concurrently, so it is unknown \
      whether this write was applied. A write with an Idempotency-Key can be retried safely";
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::http) enum FailedOperation {
-    Read,
-    Write,
-    Import,
-}
 
 /// Converts a failure to a problem. If a write has no recorded outcome, it is reported as unknown,
 /// which is always safe. `wait` is given if the operation had its own timeout.

@@ -7,7 +7,7 @@ use a3_protocol::topology::ring::Placement;
 use a3_types::ReplyError::{NewerVersion, NoReply, NotAsked};
 use a3_types::{Level, NodeNum, PeerError, Refusal, ReplyError};
 
-use super::failure::FailedOperation;
+use super::operation::FailedOperation;
 
 pub(in crate::http) const RESTORE_ADVICE: &str = "Bring the missing nodes back";
 pub(in crate::http) const LEVEL_ONE: &str = "?consistency=one (--consistency one in the CLI)";

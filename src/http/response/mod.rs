@@ -6,6 +6,7 @@ pub(super) mod documents;
 pub(super) mod event_stream;
 pub(super) mod failure;
 pub(super) mod missing;
+pub(super) mod operation;
 pub(super) mod wait;
 
 use std::time::{Duration, UNIX_EPOCH};
@@ -26,7 +27,8 @@ use super::request::conditions::{ReadConditions, ReadDecision, prefers_represent
 use super::request::etag::VersionHeaders;
 use super::request::range::requested_range;
 use crate::rest::records::{ReceiptBody, RecordBody};
-use failure::{FailedOperation, condition_failed, failure_problem};
+use failure::{condition_failed, failure_problem};
+use operation::FailedOperation;
 use wait::Wait;
 
 static A3_VERSION: HeaderName = HeaderName::from_static("a3-version");

@@ -5,6 +5,7 @@ pub mod deadline;
 pub mod directory;
 pub mod event_log;
 pub mod health;
+pub(crate) mod hint_backlog;
 pub mod latest;
 pub mod missed_slots;
 pub mod reply_inbox;

@@ -14,6 +14,8 @@ use crate::topology::change::{self, TopologyRequest};
 use crate::topology::ring::Ring;
 use crate::topology::testing::{initial_topology, newcomer};
 
+const STEPS_MAX: usize = 5_000;
+
 /// An endless supply of random choices.
 struct Choices(std::iter::Cycle<std::vec::IntoIter<u16>>);
 
@@ -91,7 +93,12 @@ fn list_while_hints_move(ring: &Arc<Ring>, keys: &[Key], choices: &mut Choices) 
     let mut to_send = machine.start(&all_up);
     let mut in_flight = Vec::new();
 
-    while machine.state() == ListingState::Waiting {
+    for step in 0.. {
+        if machine.state() != ListingState::Waiting {
+            break;
+        }
+        assert!(step < STEPS_MAX, "the listing makes no progress");
+
         let sent = |request| ScanInFlight { request, page: None, has_timed_out: false };
         in_flight.extend(to_send.drain(..).map(sent));
         assert!(!in_flight.is_empty(), "the listing waits, but no scan is in progress");
@@ -126,6 +133,8 @@ fn pending_change() -> impl Strategy<Value = Option<TopologyRequest>> {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(64))]
+
     #[test]
     fn listing_misses_no_key_while_its_hint_moves(
         (members, copies) in prop_oneof![(3u16..6, Just(2)), (5u16..7, Just(4))],

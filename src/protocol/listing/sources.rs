@@ -323,14 +323,16 @@ impl ScanSources {
             roles.push(role);
             roles
         };
+        let is_overdue =
+            |source: &&mut ScanSource| source.is_overdue && source.slots.contains(slot);
         let is_replaceable = |source: &&mut ScanSource| {
             let roles = roles_without(source.role);
-            source.is_overdue
-                && source.slots.contains(slot)
-                && is_enough(placement, self.level, &roles)
+            is_enough(placement, self.level, &roles)
                 && (!self.is_strict || is_strict(placement, &roles))
         };
-        let Some(overdue) = self.sources.iter_mut().find(is_replaceable) else { return false };
+        let Some(overdue) = self.sources.iter_mut().filter(is_overdue).find(is_replaceable) else {
+            return false;
+        };
 
         overdue.slots.remove(slot);
         overdue.replaced_slots.insert(slot);

@@ -15,8 +15,8 @@ use a3_types::{
     WriterId,
 };
 
+use crate::topology::group::tolerates_one_dead_replica;
 use crate::topology::planner;
-use crate::topology::slot_sources::tolerates_one_dead_replica;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TopologyRequest {

@@ -34,6 +34,11 @@ impl Group<'_> {
     }
 }
 
+/// Whether a slot with this many copies still has every acknowledged write if one replica is dead.
+pub(crate) fn tolerates_one_dead_replica(copies: usize) -> bool {
+    copies > 1
+}
+
 /// Chooses the fallback of a group. `nearest` lists the members in ring order from its slot.
 ///
 /// The fallback comes from the zone with the fewest home replicas, so that a majority of the group
@@ -73,7 +78,7 @@ mod tests {
     #[test]
     fn quorum_is_a_majority_of_the_group_at_every_size() {
         for members in 1..=7 {
-            for copies in 1..=5 {
+            for copies in 1..=members.min(5) as u8 {
                 let ring = Ring::new(topology(1, members, copies));
                 let groups: Vec<_> = ring.placement(Slot(7)).groups().collect();
                 let [group] = groups[..] else { panic!("{groups:?}") };

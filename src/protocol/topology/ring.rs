@@ -194,15 +194,20 @@ impl Placement {
     }
 
     /// Returns the fallbacks that count in place of a group's home replicas at this level.
-    pub fn stand_ins<'a>(
-        &'a self,
-        group: Group<'a>,
+    pub fn stand_ins(
+        &self,
+        group: Group<'_>,
         level: Level,
-    ) -> impl Iterator<Item = NodeNum> + Clone + 'a {
-        let of_group = group.fallback.filter(|_| level == Level::Quorum);
+    ) -> impl Iterator<Item = NodeNum> + Clone + use<> {
         let others = self.fallbacks.iter().chain(&self.gaining).copied();
-        let at_one = (level == Level::One).then_some(others).into_iter().flatten();
-        of_group.into_iter().chain(at_one.filter(move |node| !group.homes.contains(node)))
+        let any_fallback = others.filter(|node| !group.homes.contains(node));
+
+        let stand_ins: SmallVec<[NodeNum; 8]> = match level {
+            Level::One => any_fallback.collect(),
+            Level::Quorum => group.fallback.into_iter().collect(),
+            Level::All | Level::Linearizable => SmallVec::new(),
+        };
+        stand_ins.into_iter()
     }
 
     /// Returns the home replicas from all write sets, in order and without duplicates.

@@ -23,6 +23,7 @@ use std::collections::BTreeSet;
 use a3_types::{Level, NodeNum, majority};
 use smallvec::SmallVec;
 
+use crate::topology::group::tolerates_one_dead_replica;
 use crate::topology::ring::{Placement, WriteSet};
 
 /// The replicas from which a slot can be copied, and how many of them must reply.
@@ -47,11 +48,6 @@ impl SourceQuorum {
         let replies_needed = majority(replicas.len());
         Self { replicas, replies_needed, replies_needed_if_one_dead: replies_needed }
     }
-}
-
-/// Whether a slot with this many copies still has every acknowledged write if one replica is dead.
-pub(crate) fn tolerates_one_dead_replica(copies: usize) -> bool {
-    copies > 1
 }
 
 /// Returns how many replicas must reply if one of them is dead. This is still a majority, except

@@ -9,8 +9,9 @@ use axum::http::StatusCode;
 use super::operation::{ParsedOperation, Verb};
 use crate::http::problem::{Code, Problem};
 use crate::http::request::conditions::{ReadConditions, ReadDecision};
-use crate::http::response::failure::{FailedOperation, condition_failed, failure_problem};
+use crate::http::response::failure::{condition_failed, failure_problem};
 use crate::http::response::no_value_problem;
+use crate::http::response::operation::FailedOperation;
 use crate::rest::records::{BatchBody, ReceiptBody, RecordBody, ResultBody};
 
 impl<'a> BatchBody<'a> {

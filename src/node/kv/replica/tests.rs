@@ -277,6 +277,10 @@ async fn fallback_serves_hinted_reads_and_hints_for_home_replicas() {
     world.routing.install(Arc::new(leaving));
 
     let replies = world.send(SENDER, 6, vec![hint(SENDER, &foreign_key), read(true)]);
-    assert_eq!(replies[0], refused(Refusal::NotMember), "the hint would remain on a leaving node");
+    assert_eq!(replies[0], ReplicaReply::Hinted, "a leaving node is still in the old group");
     assert!(matches!(replies[1], ReplicaReply::Record { .. }), "the node still serves its hints");
+
+    let own_key = world.key(true, Some(SENDER));
+    let replies = world.send(SENDER, 6, vec![hint(SENDER, &own_key)]);
+    assert_eq!(replies[0], refused(Refusal::NotMember), "the hint would remain on a leaving node");
 }

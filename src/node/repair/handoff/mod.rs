@@ -37,6 +37,7 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::parts::NodeParts;
 use crate::shared::event_log::EventKind;
+use crate::shared::hint_backlog::HintBacklog;
 use delivery::{DeliveryResult, HintDelivery};
 
 /// How many hints are read and sent together.
@@ -63,8 +64,7 @@ metrics::table! {
 pub struct Handoff {
     parts: NodeParts,
     started_at: Instant,
-    /// For each target, when the last delivery began that left none of its hints behind.
-    complete_deliveries: Mutex<BTreeMap<NodeNum, Instant>>,
+    pub(crate) backlog: Arc<HintBacklog>,
     metrics: Mutex<Metrics>,
     hints_delivered: Counter,
 }
@@ -84,23 +84,10 @@ impl Handoff {
         Arc::new(Self {
             parts: parts.clone(),
             started_at: Instant::now(),
-            complete_deliveries: Mutex::default(),
+            backlog: Arc::default(),
             metrics: Mutex::new(Metrics::default()),
             hints_delivered: metrics::counter(HINTS_DELIVERED, &[]),
         })
-    }
-
-    /// Returns the targets that may still have hints from before `time`, with their number of hints.
-    /// Under load, a slow target always has a few newer ones, which a topology change cannot wait for.
-    pub(crate) fn backlog_from_before(&self, time: Instant) -> Vec<(NodeNum, u64)> {
-        let complete = self.complete_deliveries.lock();
-        let is_served = |target| complete.get(&target).is_some_and(|began_at| *began_at > time);
-
-        let totals = self.parts.store.hint_totals().into_iter();
-        totals
-            .filter(|(target, hints)| hints.count > 0 && !is_served(*target))
-            .map(|(target, hints)| (target, hints.count))
-            .collect()
     }
 
     /// Delivers hints and drops expired ones, until the node shuts down.
@@ -204,7 +191,7 @@ impl Handoff {
 
         let result = delivery.result;
         if result.is_complete() {
-            self.complete_deliveries.lock().insert(target, began_at);
+            self.backlog.on_complete_delivery(target, began_at);
         }
 
         self.hints_delivered.increment(result.delivered_hints + result.rerouted_hints);

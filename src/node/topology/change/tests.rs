@@ -15,7 +15,6 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::*;
-use crate::repair::handoff::Handoff;
 use crate::shared::directory::MemberDirectory;
 use crate::shared::routing::Routing;
 use crate::testing::fakes::{CallResult, FakeClock, FakeStore, Wiring, topology};
@@ -146,7 +145,7 @@ fn driver(me: NodeNum, topology: &Arc<Topology>, wire: &Arc<Wire>, tasks: &Arc<T
     tasks.spawn(Arc::clone(&parts.clock).maintain_reservation(store.clone()).boxed());
 
     let consensus = TopologyConsensus::new(&parts);
-    let transfer = SlotTransfer::new(&parts, &consensus, &Handoff::new(&parts), || ());
+    let transfer = SlotTransfer::new(&parts, &consensus, &Arc::default(), || ());
     let access = AccessTokens::new(&parts, a3_protocol::access::AccessList::default());
     let change_driver = ChangeDriver::new(&parts, &consensus, &transfer, &access);
     let NodeParts { routing, directory, .. } = parts;

@@ -57,7 +57,7 @@ use tokio::time::{Instant, sleep};
 
 use super::consensus::TopologyConsensus;
 use crate::parts::NodeParts;
-use crate::repair::handoff::Handoff;
+use crate::shared::hint_backlog::HintBacklog;
 use crate::shared::throttle::BackgroundThrottle;
 use existing_rows::ExistingRows;
 use pending::{FetchStep, PendingSlot, TransferStatus};
@@ -87,7 +87,7 @@ pub(crate) struct SlotTransfer {
     /// Waits until the replica has passed all requests from older epochs to the store.
     drain_older_epochs: Box<dyn Fn() + Send + Sync>,
     consensus: Arc<TopologyConsensus>,
-    handoff: Arc<Handoff>,
+    hint_backlog: Arc<HintBacklog>,
     status: Mutex<TransferStatus>,
     /// The epoch of the last progress report, and a time at which all older requests were on disk.
     flushed_at: Mutex<Option<(Epoch, Instant)>>,
@@ -128,14 +128,14 @@ impl SlotTransfer {
     pub(crate) fn new(
         parts: &NodeParts,
         consensus: &Arc<TopologyConsensus>,
-        handoff: &Arc<Handoff>,
+        hint_backlog: &Arc<HintBacklog>,
         drain_older_epochs: impl Fn() + Send + Sync + 'static,
     ) -> Arc<Self> {
         Arc::new(Self {
             parts: parts.clone(),
             drain_older_epochs: Box::new(drain_older_epochs),
             consensus: Arc::clone(consensus),
-            handoff: Arc::clone(handoff),
+            hint_backlog: Arc::clone(hint_backlog),
             status: Mutex::default(),
             flushed_at: Mutex::default(),
             metrics: Metrics::new(),

@@ -30,7 +30,7 @@ impl SlotTransfer {
 
         // Hints accepted under an older epoch must be on disk before they are counted.
         let flushed_at = self.flush_once(&ring).await?;
-        let backlog = self.handoff.backlog_from_before(flushed_at);
+        let backlog = self.hint_backlog.older_than(flushed_at, &*self.parts.store);
 
         let mut status = self.status.lock().report_for(epoch);
         status.hints = backlog.iter().map(|(_, count)| count).sum();

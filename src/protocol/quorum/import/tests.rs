@@ -272,12 +272,7 @@ fn hint_is_sent_only_after_a_home_replica_has_the_record() {
         }
         assert_eq!(machine.state(), ImportState::Waiting);
 
-        // The first fallback rejects the hint, and the next one stores it.
-        let next = machine.on_hint_reply(n(3), n(2), &refused(Refusal::HintsFull), &reachability);
-        assert_eq!(next.to_vec(), [WriteToSend::Hint { to: n(4), target: n(2), counted: true }]);
-        assert!(
-            machine.on_hint_reply(n(4), n(2), &Ok(ReplicaReply::Hinted), &reachability).is_empty()
-        );
+        machine.on_hint_reply(n(3), n(2), &Ok(ReplicaReply::Hinted), &reachability);
         let expected =
             if machine.has_stored() { ImportVerdict::Stored } else { ImportVerdict::Unchanged };
         assert_eq!(machine.state(), ImportState::Decided(expected));
@@ -285,26 +280,34 @@ fn hint_is_sent_only_after_a_home_replica_has_the_record() {
 }
 
 #[test]
+fn fallback_outside_the_group_gets_no_hint() {
+    let reachability = down(&[2]);
+    let mut machine =
+        ImportMachine::new(placement(&[&[1, 2]], &[3, 4]), &imported_record(), RECENT);
+    machine.start(&reachability);
+    machine.on_write_reply(n(1), &fresh(), &reachability);
+
+    let requests = machine.on_hint_reply(n(3), n(2), &refused(Refusal::HintsFull), &reachability);
+
+    assert!(requests.is_empty());
+    assert_eq!(machine.state(), ImportState::Failed);
+}
+
+#[test]
 fn copy_and_hint_of_one_home_replica_count_once() {
     let mut machine =
-        ImportMachine::new(placement(&[&[1, 2, 3]], &[4]), &imported_record(), RECENT);
-    let reachability = down(&[3]);
+        ImportMachine::new(placement(&[&[1, 2, 3, 4]], &[5]), &imported_record(), RECENT);
+    let reachability = down(&[4]);
     machine.start(&reachability);
-
     machine.on_write_reply(n(1), &fresh(), &reachability);
-    assert_eq!(
-        machine.on_replica_timeout(&[n(2)], &reachability).len(),
-        1,
-        "there is one fallback"
-    );
-    machine.on_hint_reply(n(4), n(2), &Ok(ReplicaReply::Hinted), &reachability);
-    assert_eq!(machine.state(), ImportState::Decided(ImportVerdict::Stored));
+    machine.on_replica_timeout(&[n(2)], &reachability);
 
+    machine.on_hint_reply(n(5), n(2), &Ok(ReplicaReply::Hinted), &reachability);
     machine.on_write_reply(n(2), &fresh(), &reachability);
-    assert_eq!(
-        (machine.acked(), machine.state()),
-        (vec![n(1), n(2)], ImportState::Decided(ImportVerdict::Stored))
-    );
+    assert_eq!(machine.state(), ImportState::Waiting, "n2 and the hint for n2 are one copy");
+
+    machine.on_hint_reply(n(5), n(4), &Ok(ReplicaReply::Hinted), &reachability);
+    assert_eq!(machine.state(), ImportState::Decided(ImportVerdict::Stored));
 }
 
 #[test]

@@ -206,29 +206,29 @@ fn write_is_not_restamped_while_the_rest_of_its_quorum_is_late() {
 
 #[test]
 fn promoted_hint_counts_only_by_its_second_reply() {
-    let mut machine = machine(&[1, 2, 3], &[4], Level::Quorum);
+    let mut machine = machine(&[1, 2, 3, 4], &[5], Level::Quorum);
     machine.start(&down(&[1]));
     machine.on_write_reply(n(2), &stored(None), &down(&[1]));
-    assert!(machine.on_replica_timeout(&[n(3)], &down(&[1])).contains(&hint(4, 1, true)));
+    machine.on_write_reply(n(3), &stored(None), &down(&[1]));
+    assert!(machine.on_replica_timeout(&[n(4)], &down(&[1])).contains(&hint(5, 1, true)));
 
-    machine.on_hint_reply(n(4), n(1), false, &HINTED, &down(&[1]));
+    machine.on_hint_reply(n(5), n(1), false, &HINTED, &down(&[1]));
     assert_eq!(machine.state(), WriteState::Waiting);
 
-    machine.on_hint_reply(n(4), n(1), true, &hinted_below(30), &down(&[1]));
+    machine.on_hint_reply(n(5), n(1), true, &hinted_below(30), &down(&[1]));
     assert_eq!(machine.state(), WriteState::Restamp { above: Hlc(30) });
 }
 
 #[test]
-fn fallback_that_is_too_far_ahead_is_replaced() {
+fn fallback_that_is_too_far_ahead_does_not_count() {
     let mut machine = machine(&[1, 2], &[3, 4], Level::Quorum);
     machine.start(&down(&[2]));
     machine.on_write_reply(n(1), &stored(None), &down(&[2]));
 
     let requests = machine.on_fallback_too_far_ahead(n(3), n(2), 3_600_000, &down(&[2]));
-    assert_eq!(requests.as_slice(), [hint(4, 2, true)]);
 
-    machine.on_hint_reply(n(4), n(2), true, &HINTED, &down(&[2]));
-    assert_eq!(machine.state(), WriteState::Met);
+    assert!(requests.is_empty(), "n4 is outside the group");
+    assert_eq!(machine.state(), WriteState::Failed);
 }
 
 #[test]
@@ -286,51 +286,57 @@ fn write_below_the_floor_is_restamped_once_and_then_fails() {
 
 #[test]
 fn silent_replica_and_its_hint_count_once() {
-    let mut machine = machine(&[1, 2, 3], &[4, 5], Level::Quorum);
+    let mut machine = machine(&[1, 2, 3, 4], &[5], Level::Quorum);
     machine.start(&all_up);
+    machine.on_write_reply(n(3), &stored(None), &all_up);
 
     machine.on_write_reply(n(1), &Err(PeerError::Unreachable), &all_up);
     let requests = machine.on_replica_timeout(&nodes(&[2]), &all_up);
-    // With two of three replicas gone, a hint must count. So the hint for n1 is promoted.
-    assert_eq!(requests.as_slice(), [hint(4, 1, true), hint(5, 2, true)]);
+    // With two of four replicas gone, a hint must count. So the hint for n1 is promoted.
+    assert_eq!(requests.as_slice(), [hint(5, 1, true), hint(5, 2, true)]);
 
     machine.on_hint_reply(n(5), n(2), true, &HINTED, &all_up);
     machine.on_write_reply(n(2), &stored(None), &all_up);
     assert_eq!(machine.state(), WriteState::Waiting, "n2 and the hint for n2 are one copy");
 
-    machine.on_hint_reply(n(4), n(1), true, &HINTED, &all_up);
+    machine.on_hint_reply(n(5), n(1), true, &HINTED, &all_up);
     assert_eq!(machine.state(), WriteState::Met);
-    assert_eq!(machine.stored_hints().collect::<Vec<_>>(), [(n(1), n(4))]);
+    assert_eq!(machine.stored_hints().collect::<Vec<_>>(), [(n(1), n(5))]);
 }
 
 #[test]
 fn hints_on_one_disk_count_once() {
-    let mut machine = machine(&[1, 2, 3, 4, 5], &[6], Level::Quorum);
-    let requests = machine.start(&down(&[2, 3, 4]));
-    assert_eq!(requests.iter().filter(|a| matches!(a, WriteToSend::Hint { .. })).count(), 3);
+    let mut machine = machine(&[1, 2, 3, 4], &[5], Level::Quorum);
+    let requests = machine.start(&down(&[2, 3]));
+    assert_eq!(requests.as_slice(), [write(1), write(4), hint(5, 2, true), hint(5, 3, true)]);
 
     machine.on_write_reply(n(1), &stored(None), &all_up);
-    for target in [2, 3, 4] {
-        machine.on_hint_reply(n(6), n(target), true, &HINTED, &all_up);
+    for target in [2, 3] {
+        machine.on_hint_reply(n(5), n(target), true, &HINTED, &all_up);
     }
     assert_eq!(machine.state(), WriteState::Waiting, "two disks of the three needed");
 
-    machine.on_write_reply(n(5), &stored(None), &all_up);
+    machine.on_write_reply(n(4), &stored(None), &all_up);
     assert_eq!(machine.state(), WriteState::Met);
 }
 
 #[test]
-fn hint_goes_to_the_next_fallback_if_one_is_full() {
+fn only_a_hint_at_one_goes_to_the_next_fallback_if_the_first_is_full() {
     let full: ReplicaResult = Ok(ReplicaReply::Refused(Refusal::HintsFull));
-    let mut machine = machine(&[1, 2], &[3, 4], Level::Quorum);
-    machine.start(&down(&[2]));
 
+    let mut at_quorum = machine(&[1, 2], &[3, 4], Level::Quorum);
+    at_quorum.start(&down(&[2]));
+    assert!(at_quorum.on_hint_reply(n(3), n(2), true, &full, &down(&[2])).is_empty());
+    assert_eq!(at_quorum.state(), WriteState::Failed);
+
+    let mut at_one = machine(&[2], &[3, 4], Level::One);
+    at_one.start(&down(&[2]));
     assert_eq!(
-        machine.on_hint_reply(n(3), n(2), true, &full, &down(&[2])).as_slice(),
+        at_one.on_hint_reply(n(3), n(2), true, &full, &down(&[2])).as_slice(),
         [hint(4, 2, true)]
     );
-    assert!(machine.on_hint_reply(n(4), n(2), true, &full, &down(&[2])).is_empty());
-    assert_eq!(machine.state(), WriteState::Failed);
+    assert!(at_one.on_hint_reply(n(4), n(2), true, &full, &down(&[2])).is_empty());
+    assert_eq!(at_one.state(), WriteState::Failed);
 }
 
 #[test]
@@ -369,17 +375,18 @@ fn replica_whose_prefix_is_full_gets_no_hint() {
 #[test]
 fn hint_that_is_not_promoted_may_still_be_delivered() {
     let refused: ReplicaResult = Ok(ReplicaReply::Refused(Refusal::DiskFull));
-    let mut machine = machine(&[1, 2, 3], &[4], Level::Quorum);
-    assert_eq!(machine.start(&down(&[1])).as_slice(), [write(2), write(3), hint(4, 1, false)]);
-    machine.on_hint_reply(n(4), n(1), false, &HINTED, &down(&[1]));
+    let mut machine = machine(&[1, 2, 3, 4], &[5], Level::Quorum);
+    assert!(machine.start(&down(&[1])).contains(&hint(5, 1, false)));
+    machine.on_hint_reply(n(5), n(1), false, &HINTED, &down(&[1]));
 
-    assert!(machine.on_write_reply(n(2), &refused, &down(&[1])).contains(&hint(4, 1, true)));
-    machine.on_hint_reply(n(4), n(1), true, &Err(PeerError::Unreachable), &down(&[1, 4]));
-    machine.on_hint_reply(n(4), n(2), true, &Err(PeerError::Unreachable), &down(&[1, 4]));
-    machine.on_write_reply(n(3), &refused, &down(&[1, 4]));
+    assert!(machine.on_write_reply(n(2), &refused, &down(&[1])).contains(&hint(5, 1, true)));
+    machine.on_hint_reply(n(5), n(1), true, &Err(PeerError::Unreachable), &down(&[1, 5]));
+    machine.on_hint_reply(n(5), n(2), true, &Err(PeerError::Unreachable), &down(&[1, 5]));
+    machine.on_write_reply(n(3), &refused, &down(&[1, 5]));
+    machine.on_write_reply(n(4), &refused, &down(&[1, 5]));
 
     assert_eq!(machine.state(), WriteState::Failed);
-    assert!(machine.maybe_stored(), "n4 stored the first hint");
+    assert!(machine.maybe_stored(), "n5 stored the first hint");
 }
 
 #[test]

@@ -99,7 +99,8 @@ fn rendered_pages_have_commands_as_code_a_figure_and_links_to_the_source() {
             assert!(targets.iter().any(|target| target.starts_with(prefix)), "{}", lesson.title);
         }
         for target in targets {
-            assert!(dir.join(&target).exists(), "{}: {target}", lesson.title);
+            let file = target.split('#').next().unwrap();
+            assert!(dir.join(file).exists(), "{}: {target}", lesson.title);
         }
     }
 }

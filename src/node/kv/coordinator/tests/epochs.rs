@@ -47,8 +47,8 @@ const TWO: NodeNum = NodeNum(2);
 const THREE: NodeNum = NodeNum(3);
 
 #[tokio::test(start_paused = true)]
-async fn acknowledgement_is_valid_for_one_topology_change() {
-    for (epoch, expects_resend) in [(2, false), (3, false), (4, true)] {
+async fn write_starts_over_in_a_newer_topology() {
+    for epoch in [2, 3, 4] {
         let w = world(3, 2);
         let key = w.key(2);
         let (w, replicas) =
@@ -58,11 +58,7 @@ async fn acknowledgement_is_valid_for_one_topology_change() {
         assert_eq!(receipt.acked, [TWO, THREE]);
 
         let writes = std::mem::take(&mut *replicas.writes.lock());
-        let was_resent = writes.contains(&(TWO, Epoch(epoch)));
-        assert_eq!(
-            was_resent, expects_resend,
-            "meanwhile the replica may have lost the slot and restarted empty: {writes:?}"
-        );
+        assert!(writes.contains(&(TWO, Epoch(epoch))), "n2 may have caught up since: {writes:?}");
         assert!(writes.contains(&(THREE, Epoch(epoch))));
     }
 }

@@ -100,7 +100,7 @@ async fn import_below_the_purge_floor_stores_no_record_or_hint() {
     world.net.set(homes[2].0, Mode::Down);
     assert_eq!(world.import(&key, value(&key, at(5))).await.unwrap(), OLDER);
     world.net.set(homes[1].0, Mode::Down);
-    assert_eq!(world.import(&key, value(&key, at(5))).await.unwrap(), OLDER);
+    assert!(world.import(&key, value(&key, at(5))).await.is_err(), "the group has no majority");
 
     for node in 1..=4 {
         assert_eq!(

@@ -93,7 +93,7 @@ fn node(
     let replica = Replica::new(&parts);
     let consensus = TopologyConsensus::new(&parts);
     (
-        SlotTransfer::new(&parts, &consensus, &Handoff::new(&parts), move || {
+        SlotTransfer::new(&parts, &consensus, &Arc::default(), move || {
             replica.drain_older_epochs()
         }),
         parts.routing,
