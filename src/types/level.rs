@@ -8,7 +8,8 @@ use std::str::FromStr;
 pub enum Level {
     /// One replica.
     One,
-    /// A majority of the home replicas. Fallbacks may stand in for unreachable ones.
+    /// A majority of the key's group: its home replicas, plus one fixed fallback if their number is
+    /// even.
     #[default]
     Quorum,
     /// Every home replica. Fallbacks cannot stand in for them.
@@ -33,14 +34,6 @@ impl Level {
             Level::One => 1.min(replicas),
             Level::Quorum | Level::Linearizable => majority(replicas),
             Level::All => replicas,
-        }
-    }
-
-    /// Whether a fallback's reply counts toward this consistency level.
-    pub fn counts_fallbacks(self) -> bool {
-        match self {
-            Level::One | Level::Quorum => true,
-            Level::All | Level::Linearizable => false,
         }
     }
 

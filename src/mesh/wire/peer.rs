@@ -95,7 +95,7 @@ message!(proto::CatchUpReply {
     keys,
     bytes,
     hints,
-    hint_targets,
+    hinted_slots,
     stuck if stuck.len() <= STUCK_REASON_BYTES_MAX,
     ..Default::default()
 } = CatchUpStatus);

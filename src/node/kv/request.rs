@@ -40,8 +40,8 @@ pub struct ReadResult {
     pub record: Option<Record>,
     /// Whether the record is a value that has not expired.
     pub live: bool,
-    /// Whether the read relied only on home replicas. If not, it may have missed acknowledged
-    /// writes, and the next read may miss this record.
+    /// Whether the read relied only on home replicas. If not, and the record's write has failed
+    /// or is still running, the next read may miss it.
     pub strict: bool,
     /// The home replicas of the key.
     pub replicas: Vec<NodeNum>,

@@ -62,7 +62,7 @@ impl WriteHints {
         }
     }
 
-    /// Forgets a hint that cannot count, so that another fallback is asked.
+    /// Forgets a hint that cannot count, so that another node can take its place.
     pub(super) fn on_failure(
         &mut self,
         from: NodeNum,

@@ -52,8 +52,8 @@ pub fn route(
         return HintRoute::Direct;
     }
 
-    // Otherwise the hint waits, unless the target has lost the slot or this node is leaving. A
-    // majority of the home replicas then takes the record instead.
+    // Otherwise the hint waits, unless the target has lost the slot or this node is leaving. The
+    // home replicas then take the record instead.
     let leaving = ring.topology().leaving_member() == Some(me);
     let may_reroute = (leaving || !is_home) && is_rerouted(placement, target, can_reach);
     if may_reroute { HintRoute::Rerouted } else { HintRoute::Blocked }

@@ -168,10 +168,10 @@ pub struct CatchUpStatus {
     pub keys: u64,
     /// The total size of the fetched contents.
     pub bytes: u64,
-    /// The number of hints that the member holds for `hint_targets`.
+    /// The number of hints for the nodes that may still be owed one from before this epoch.
     pub hints: u64,
-    /// The nodes for which the member may still hold hints from before this epoch.
-    pub hint_targets: Vec<NodeNum>,
+    /// The slots in which such a hint may wait for an old home replica that is not leaving.
+    pub hinted_slots: SlotSet,
     /// A human-readable explanation, if the transfer of a slot is making no progress.
     pub stuck: Option<String>,
 }

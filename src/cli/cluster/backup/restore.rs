@@ -227,15 +227,13 @@ impl Restore<'_> {
 
     /// Fails before the first write if too many members are down for the restore to finish.
     async fn check_reachable(&self) -> Result<(), CliError> {
-        let needs_comparison = self.args.dry_run || self.args.writes_new_versions();
         let deadline = Instant::now() + MISSING_SLOTS_TIMEOUT;
 
         loop {
             // If the health request fails, go ahead and let the restore report any problem.
             let health: HealthBody =
                 fetch(&self.client, self.host, "/cluster/health").await.unwrap_or_default();
-            let uncovered = if needs_comparison { health.slots_uncovered } else { 0 };
-            let slots = health.slots_unavailable.max(uncovered);
+            let slots = health.slots_unavailable;
             if slots == 0 {
                 return Ok(());
             }

@@ -150,7 +150,7 @@ pub(super) fn exchange() -> impl Strategy<Value = (PeerRequest, PeerReply)> {
             |(epoch, ([keys, bytes, hints], caught_up, one, other, stuck))| {
                 let slots = one.max(other);
                 let done = one.min(other);
-                let hint_targets = (1..=done as u16 % 3).map(NodeNum).collect();
+                let hinted_slots = Slot::all().take(done as usize % 3).collect();
                 let status = CatchUpStatus {
                     slots,
                     done,
@@ -158,7 +158,7 @@ pub(super) fn exchange() -> impl Strategy<Value = (PeerRequest, PeerReply)> {
                     keys,
                     bytes,
                     hints,
-                    hint_targets,
+                    hinted_slots,
                     stuck,
                 };
                 (PeerRequest::CatchUp { epoch }, PeerReply::CaughtUp(status))

@@ -15,7 +15,7 @@ use a3_ports::{
 use a3_protocol::repair::handoff::{HintRoute, is_rerouted, route};
 use a3_protocol::topology::ring::{Ring, WriteSet};
 use a3_types::limits::KEY_BYTES_MAX;
-use a3_types::{Key, NodeNum, Slot, Version};
+use a3_types::{Key, NodeNum, Slot, SlotSet, Version};
 use tokio::time::Instant;
 
 use crate::parts::NodeParts;
@@ -33,7 +33,7 @@ type HintCursor = Option<(Slot, Key)>;
 pub(super) struct DeliveryResult {
     /// Hints delivered to the target.
     pub(super) delivered_hints: u64,
-    /// Hints delivered to a majority of the home replicas instead of the target.
+    /// Hints delivered to the current home replicas instead of just the target.
     pub(super) rerouted_hints: u64,
     /// Hints that remain on this node, because they were rejected or too few replicas stored them.
     pub(super) undelivered_hints: u64,
@@ -42,8 +42,8 @@ pub(super) struct DeliveryResult {
     /// Whether a slot was skipped because its hints must be rerouted to replicas that are
     /// unreachable.
     pub(super) has_blocked_slot: bool,
-    /// Whether a slot was skipped for any reason, which includes an unreachable target.
-    pub(super) has_skipped_slot: bool,
+    /// The slots that were skipped for any reason, or in which a hint was not delivered.
+    pub(super) remaining_slots: SlotSet,
 }
 
 impl DeliveryResult {
@@ -58,11 +58,6 @@ impl DeliveryResult {
     /// Whether this delivery sent every hint that can currently be rerouted.
     pub(super) fn is_full_sweep(&self) -> bool {
         self.undelivered_hints == 0 && !self.was_interrupted && !self.has_blocked_slot
-    }
-
-    /// Whether this delivery removed every hint that was stored before it began.
-    pub(super) fn is_complete(&self) -> bool {
-        self.is_full_sweep() && !self.has_skipped_slot
     }
 }
 
@@ -159,7 +154,7 @@ impl<'a> HintDelivery<'a> {
         let route =
             route(&self.ring, self.parts.me, self.target, slot, |node| self.can_reach(node));
         if route == HintRoute::Blocked {
-            self.result.has_skipped_slot = true;
+            self.result.remaining_slots.insert(slot);
             self.result.has_blocked_slot |= !self.ring.placement(slot).remains_home(self.target);
         }
         route
@@ -250,7 +245,7 @@ impl<'a> HintDelivery<'a> {
         }
 
         // 2. A hint counts as delivered once its target has stored it. A rerouted hint must be
-        //    stored by a majority of the home replicas instead.
+        //    stored where every quorum finds it.
         let mut delivered = Vec::with_capacity(hints.len());
         let mut direct = 0;
         let mut rerouted = 0;
@@ -265,6 +260,7 @@ impl<'a> HintDelivery<'a> {
                 }
                 HintRoute::Direct | HintRoute::Rerouted => {
                     self.result.undelivered_hints += 1;
+                    self.result.remaining_slots.insert(slot);
                     continue;
                 }
                 HintRoute::Blocked => continue,

@@ -29,7 +29,7 @@ use a3_ports::{HintTotals, log};
 use a3_protocol::repair::handoff::{HandoffSchedule, HintRoute};
 use a3_protocol::topology::ring::Ring;
 use a3_types::text::pluralize;
-use a3_types::{Epoch, NodeNum};
+use a3_types::{Epoch, NodeNum, Slot};
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex;
@@ -187,12 +187,11 @@ impl Handoff {
         if let Err(error) = delivery.deliver_pages(HINTS_PER_PAGE).await {
             log::warn!(%target, %error, "cannot read or delete hints");
             delivery.result.was_interrupted = true;
+            delivery.result.remaining_slots = Slot::all().collect();
         }
 
         let result = delivery.result;
-        if result.is_complete() {
-            self.backlog.on_complete_delivery(target, began_at);
-        }
+        self.backlog.on_delivery(target, began_at, result.remaining_slots);
 
         self.hints_delivered.increment(result.delivered_hints + result.rerouted_hints);
         if result.delivered_hints > 0 {

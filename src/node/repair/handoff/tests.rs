@@ -24,6 +24,7 @@ struct World {
     peers: Arc<FakePeers>,
     target_store: Arc<ModelStore<FakeStore>>,
     health: Arc<PeerHealthTable>,
+    backlog: Arc<HintBacklog>,
 }
 
 impl World {
@@ -34,11 +35,13 @@ impl World {
         let peers = FakePeers::new();
         let wall = FakeClock::at(WALL);
         let parts = node_parts(peers.clone(), &store, &wall, &Arc::default(), topology(1, 3, 2));
+        let handoff = Handoff::new(&parts);
+        let backlog = Arc::clone(&handoff.backlog);
         #[expect(clippy::disallowed_methods, reason = "a test is its own node")]
-        tokio::spawn(Handoff::new(&parts).run());
+        tokio::spawn(handoff.run());
 
         let NodeParts { routing, health, .. } = parts;
-        let world = Self { routing, store, peers, target_store, health };
+        let world = Self { routing, store, peers, target_store, health, backlog };
         world.make_target_accept();
         world
     }
@@ -97,6 +100,51 @@ async fn hints_for_a_down_target_wait_until_it_returns() {
 
     world.health.set_liveness(TARGET, Liveness::Alive);
     assert!(world.wait_for_hint_count(0).await <= Duration::from_millis(5));
+}
+
+#[tokio::test(start_paused = true)]
+async fn backlog_ends_with_a_complete_delivery_although_newer_hints_wait() {
+    let world = World::start();
+    world.health.set_liveness(TARGET, Liveness::Down);
+    world.store_hints(10);
+    world.backlog.reset(&*world.store);
+
+    tokio::time::sleep(10 * POLL_INTERVAL).await;
+    let [backlog] = world.backlog.remaining(&*world.store)[..] else { panic!("no backlog") };
+    assert_eq!((backlog.target, backlog.count), (TARGET, 10));
+    assert!(backlog.slots.contains(hint("k0", 1).slot));
+
+    world.health.set_liveness(TARGET, Liveness::Alive);
+    world.wait_for_hint_count(0).await;
+    world.health.set_liveness(TARGET, Liveness::Down);
+    world.store_hints(3);
+
+    assert_eq!(world.backlog.remaining(&*world.store), []);
+}
+
+#[tokio::test(start_paused = true)]
+async fn backlog_leaves_out_a_target_whose_first_hint_is_newer() {
+    let world = World::start();
+    world.health.set_liveness(TARGET, Liveness::Down);
+    world.backlog.reset(&*world.store);
+
+    world.store_hints(3);
+
+    assert_eq!(world.backlog.remaining(&*world.store), []);
+}
+
+#[tokio::test(start_paused = true)]
+async fn rejected_hint_keeps_only_its_own_slot_in_the_backlog() {
+    let world = World::start();
+    world.peers.set(TARGET, |_| Ok(ReplicaReply::Refused(Refusal::PrefixFull)));
+    let rejected = hint("k", 1);
+    world.store.put_hint(rejected.clone());
+    world.backlog.reset(&*world.store);
+
+    tokio::time::sleep(10 * POLL_INTERVAL).await;
+
+    let [backlog] = world.backlog.remaining(&*world.store)[..] else { panic!("no backlog") };
+    assert_eq!(Vec::from_iter(backlog.slots.iter()), [rejected.slot]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -9,13 +9,13 @@ use std::collections::BTreeMap;
 use a3_ports::{PeerReply, PeerRequest};
 use a3_protocol::topology::ring::Ring;
 use a3_protocol::topology::slot_sources::stand_in_for_dead_replica;
-use a3_types::NodeNum;
+use a3_types::{NodeNum, SlotSet};
 
 use super::pending::PendingSlot;
 use super::{CALL_TIMEOUT, SlotTransfer};
 
-/// The members for which a fallback holds hints from before the change, or why that is unknown.
-type HintTargets = Result<Vec<NodeNum>, String>;
+/// The slots in which a fallback may hold hints for the survivor, or why that is unknown.
+type HintedSlots = Result<SlotSet, String>;
 
 impl SlotTransfer {
     /// Notes in each slot whether its transfer may do without the leaving member.
@@ -34,7 +34,7 @@ impl SlotTransfer {
             return;
         };
 
-        let mut reports: BTreeMap<NodeNum, HintTargets> = BTreeMap::new();
+        let mut reports: BTreeMap<NodeNum, HintedSlots> = BTreeMap::new();
         for pending in slots.iter_mut().filter(|pending| pending.dead_leaver.is_none()) {
             let placement = ring.placement(pending.slot);
             let Some(fallback) = stand_in_for_dead_replica(placement, dead) else {
@@ -43,14 +43,17 @@ impl SlotTransfer {
             };
 
             if !reports.contains_key(&fallback) {
-                reports.insert(fallback, self.hint_targets_of(ring, fallback).await);
+                reports.insert(fallback, self.hinted_slots_of(ring, fallback).await);
             }
-            let is_survivor = |node: &&NodeNum| **node != dead && placement.was_home(**node);
             let obstacle = match &reports[&fallback] {
-                Ok(targets) => targets.iter().find(is_survivor).map(|survivor| {
-                    format!("it is the fallback, and has undelivered hints for {survivor}")
+                Ok(slots) => slots.contains(pending.slot).then(|| {
+                    "it is the fallback, and has undelivered hints for the surviving replica"
+                        .to_owned()
                 }),
-                Err(reason) => Some(format!("it is the fallback, and may have hints: {reason}")),
+                Err(reason) => Some(format!(
+                    "it is the fallback, and may have hints: {reason}; start it, or use a3 replace \
+                     if it is lost too"
+                )),
             };
 
             pending.awaited_fallback = obstacle.map(|reason| (fallback, reason));
@@ -63,7 +66,7 @@ impl SlotTransfer {
         }
     }
 
-    async fn hint_targets_of(&self, ring: &Ring, fallback: NodeNum) -> HintTargets {
+    async fn hinted_slots_of(&self, ring: &Ring, fallback: NodeNum) -> HintedSlots {
         let epoch = ring.epoch();
         let reply = if fallback == self.parts.me {
             self.handle_catch_up(epoch).await
@@ -72,7 +75,7 @@ impl SlotTransfer {
         };
 
         match reply {
-            Ok(PeerReply::CaughtUp(status)) => Ok(status.hint_targets),
+            Ok(PeerReply::CaughtUp(status)) => Ok(status.hinted_slots),
             Ok(PeerReply::WrongEpoch { epoch }) => {
                 Err(self.align_epochs(ring, fallback, epoch).await)
             }

@@ -9,6 +9,7 @@ use a3_types::{Epoch, Key, LeafSet, ResultId, Slot, StoredResult};
 use tokio::time::Instant;
 
 use super::{SlotTransfer, refusal_error};
+use crate::shared::hint_backlog::TargetBacklog;
 
 impl SlotTransfer {
     /// Reports this member's progress in the pending change.
@@ -30,11 +31,17 @@ impl SlotTransfer {
 
         // Hints accepted under an older epoch must be on disk before they are counted.
         let flushed_at = self.flush_once(&ring).await?;
-        let backlog = self.hint_backlog.older_than(flushed_at, &*self.parts.store);
-
         let mut status = self.status.lock().report_for(epoch);
-        status.hints = backlog.iter().map(|(_, count)| count).sum();
-        status.hint_targets = backlog.into_iter().map(|(target, _)| target).collect();
+        for TargetBacklog { target, count, slots } in
+            self.hint_backlog.remaining(&*self.parts.store)
+        {
+            status.hints += count;
+            if ring.topology().leaving_member() != Some(target) {
+                for slot in slots.iter().filter(|slot| ring.placement(*slot).was_home(target)) {
+                    status.hinted_slots.insert(slot);
+                }
+            }
+        }
 
         // A leaving member gives its clients `DRAIN_TIME` to switch to other nodes.
         if ring.topology().leaving_member() == Some(self.parts.me) {
@@ -45,8 +52,8 @@ impl SlotTransfer {
         Ok(PeerReply::CaughtUp(status))
     }
 
-    /// Returns a time at which all requests from older epochs were on disk. It is the same for all
-    /// calls in one epoch.
+    /// Waits until all requests from older epochs are on disk, and makes their hints the backlog.
+    /// Returns when that happened, which is once per epoch.
     async fn flush_once(&self, ring: &Ring) -> Result<Instant, PeerError> {
         let known = self.flushed_at.lock().filter(|(epoch, _)| *epoch == ring.epoch());
         if let Some((_, flushed_at)) = known {
@@ -54,6 +61,7 @@ impl SlotTransfer {
         }
 
         self.flush_older_epochs(ring).await?;
+        self.hint_backlog.reset(&*self.parts.store);
         let now = Instant::now();
         *self.flushed_at.lock() = Some((ring.epoch(), now));
         Ok(now)

@@ -300,7 +300,7 @@ fn copy_and_hint_of_one_home_replica_count_once() {
     let reachability = down(&[4]);
     machine.start(&reachability);
     machine.on_write_reply(n(1), &fresh(), &reachability);
-    machine.on_replica_timeout(&[n(2)], &reachability);
+    machine.on_replica_timeout(&[n(2), n(3)], &reachability);
 
     machine.on_hint_reply(n(5), n(2), &Ok(ReplicaReply::Hinted), &reachability);
     machine.on_write_reply(n(2), &fresh(), &reachability);
