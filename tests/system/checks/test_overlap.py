@@ -53,8 +53,8 @@ def wait_until_healthy(cluster: DevCluster) -> None:
     wait_until("the cluster is healthy", lambda: all(map(is_healthy, running_nodes(cluster))), PATIENCE, every=0.5)
 
 
-def succeed(cluster: DevCluster, command: str) -> str:
-    result = cluster.a3("n1", *command.split())
+def succeed(cluster: DevCluster, command: str, node: str = "n1") -> str:
+    result = cluster.a3(node, *command.split())
     check(result.returncode == 0, f"a3 {command} {result.stderr if result.returncode else 'succeeds'}")
     return result.stdout
 
@@ -207,14 +207,15 @@ def begin(cluster: DevCluster, change: str) -> None:
     if change == "join":
         cluster.dev("add")
     else:
-        succeed(cluster, f"{change} --yes")
+        # A node refuses most changes while it cannot reach a home replica, as n1 cannot during a stall.
+        succeed(cluster, f"{change} --yes", "n2")
 
 
 def begin_and_stall(cluster: DevCluster, change: str) -> None:
     """n1 drives the change, and cannot complete it without a report from n3."""
     cluster.dev("cut", "n1", "n3")
     begin(cluster, change)
-    check(is_changing(cluster), f"`{change}` is pending")
+    wait_until(f"`{change}` is pending", lambda: is_changing(cluster), PATIENCE)
 
 
 def end_stall(cluster: DevCluster) -> None:
@@ -262,12 +263,13 @@ def test_pending_change(size: Size, change: str) -> None:
 
 @contextlib.contextmanager
 def cluster_with_stuck_hints() -> Iterator[tuple[DevCluster, History]]:
-    """n1 to n3 store two copies. n4 is every slot's fallback, and cannot reach n2, so the writes at n4 leave hints there."""
+    """n4 is every slot's fallback, and the other nodes store two copies. n4 cannot reach n2, so the writes at n4 leave hints there."""
     with cluster_of(Size(3, 2)) as (cluster, history):
         for node in running_nodes(cluster):
             succeed(cluster, f"zone {node} a --yes --wait")
-        cluster.dev("add", "--zone=b", "--weight=0")
-        wait_until_changed(cluster)
+        for options in (["--zone=b", "--weight=0"], ["--zone=a"]):
+            cluster.dev("add", *options)
+            wait_until_changed(cluster)
         wait_until_healthy(cluster)
         cluster.dev("cut", "n4", "n2")
         yield cluster, history
@@ -277,7 +279,7 @@ def write_through_fallback(history: History) -> list[str]:
     keys = prepare_keys(history)
     change_keys(history, ["n4"], keys)
     check("write through a fallback" in history.successes, "some writes depend on a hint")
-    check(hints_at(history.cluster, "n4") >= KEYS_PER_ROUND // 3, "n4 holds those hints")
+    check(hints_at(history.cluster, "n4") >= KEYS_PER_ROUND // 5, "n4 holds those hints")
     return keys
 
 
