@@ -45,7 +45,7 @@ pub(crate) fn is_enabled(world: &World) -> bool {
 
 pub(crate) async fn run(world: &Arc<World>, clocks_corrected_at: Instant) -> Verdict {
     sleep_until(clocks_corrected_at + CLOCK_CORRECTION_DELAY).await;
-    let mut prober = Prober { world, random: SimRng::new(world.seed, 45), count: 0 };
+    let mut prober = Prober { world, random: SimRng::new(world.seed, 45), count: 0, leaver: None };
 
     prober.probe_all_members("all members up").await?;
     if world.changes_topology() {
@@ -58,13 +58,15 @@ struct Prober<'a> {
     world: &'a Arc<World>,
     random: Arc<SimRng>,
     count: u64,
+    /// The index of a leaving member. It gets no requests, because it may exit at any time.
+    leaver: Option<usize>,
 }
 
 impl Prober<'_> {
     /// Writes and reads each key at each member that is up, then lists the keys at one of them.
     async fn probe_all_members(&mut self, situation: &str) -> Verdict {
         for key in self.world.keys() {
-            for index in self.world.members_up() {
+            for index in self.servers() {
                 let text = self.text();
                 self.expect_success(index, key, Action::Put(text), situation).await?;
                 self.expect_success(index, key, Action::Get, situation).await?;
@@ -119,7 +121,7 @@ impl Prober<'_> {
 
     /// Starts a change after which the cluster still tolerates a dead member. Returns whether it
     /// began, which it may not if conditional writes would suffer.
-    async fn begin_change_that_keeps_two_copies(&self) -> bool {
+    async fn begin_change_that_keeps_two_copies(&mut self) -> bool {
         let Some(topology) = self.world.topology() else { return false };
         let member = self.random.pick(&topology.members);
         let change = match self.random.below(3) {
@@ -127,6 +129,9 @@ impl Prober<'_> {
             1 => Change::Weight(member.node, member.weight + 1),
             _ => Change::ReplicationFactor(if topology.rf == 2 { 3 } else { 2 }),
         };
+        if let Change::Leave(node) = change {
+            self.leaver = Some(usize::from(node.0) - 1);
+        }
         try_begin(self.world, self.any_member(), change).await
     }
 
@@ -236,7 +241,11 @@ impl Prober<'_> {
         format!("a{}", self.count)
     }
 
+    fn servers(&self) -> Vec<usize> {
+        self.world.members_up().into_iter().filter(|index| Some(*index) != self.leaver).collect()
+    }
+
     fn any_member(&self) -> usize {
-        *self.random.pick(&self.world.members_up())
+        *self.random.pick(&self.servers())
     }
 }

@@ -35,7 +35,10 @@ pub(super) fn listing_problem(
     }
 
     if level == Level::Quorum && !missing.is_empty() && has_every_slot_without(&missing, node) {
-        detail.push_str(&format!(", or use {LEVEL_ONE}, which may return stale results"));
+        detail.push_str(&format!(
+            ", or list with {LEVEL_ONE}, which may return stale results. Deleting a prefix always \
+             needs a quorum"
+        ));
     } else if (1..Slot::COUNT).contains(&slots.len()) {
         detail.push_str(", or use GET /kv?partial=true to list the keys in the other slots");
     }

@@ -289,4 +289,6 @@ def test_backup_in_partition(tmp_path: pathlib.Path) -> None:
         wait_until("the zones are connected", lambda: near[0].get(written[0], consistency="all").ok, 60)
         cluster.settle()
         report = json.loads(outage.a3("backup --cluster healed -o json", 120)[1])
-        assert (report["keys"], report["complete"]) == (len(written), True)
+        # A write that timed out may have been applied too.
+        assert report["complete"]
+        assert report["keys"] >= len(written)

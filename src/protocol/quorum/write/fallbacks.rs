@@ -143,6 +143,11 @@ impl WriteMachine {
             return SmallVec::new();
         }
 
+        // Without a known copy, a hint would make a failed write take effect long after its response.
+        if self.acked().next().is_none() && self.stored_hints().next().is_none() {
+            return SmallVec::new();
+        }
+
         let with_copy = || if self.has_acked(me) { Some(me) } else { self.acked().next() };
         let is_usable = |node: &NodeNum| {
             !self.hints.has_refused(*node) && reachability(*node) == Reachability::Reachable

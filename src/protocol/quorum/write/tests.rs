@@ -305,6 +305,19 @@ fn silent_replica_and_its_hint_count_once() {
 }
 
 #[test]
+fn failed_write_without_a_known_copy_leaves_no_hints() {
+    let refused: ReplicaResult = Ok(ReplicaReply::Refused(Refusal::DiskFull));
+    let mut machine = machine(&[1, 2, 3], &[4], Level::Quorum);
+    machine.start(&all_up);
+
+    machine.on_write_reply(n(1), &refused, &all_up);
+    machine.on_write_reply(n(2), &refused, &all_up);
+
+    assert!(machine.maybe_stored(), "n3 has not replied");
+    assert!(machine.uncounted_hints(n(1), &all_up).is_empty());
+}
+
+#[test]
 fn hints_on_one_disk_count_once() {
     let mut machine = machine(&[1, 2, 3, 4], &[5], Level::Quorum);
     let requests = machine.start(&down(&[2, 3]));
