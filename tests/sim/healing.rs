@@ -10,6 +10,7 @@ use crate::world::{Machine, World};
 
 /// How long to wait, in virtual time, for startup and for each step of the recovery.
 pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
+const STABLE: &str = "the topology is stable and every member is serving";
 
 impl World {
     /// Recovers from all faults, and waits for tombstones to be purged if this run purges them.
@@ -61,7 +62,16 @@ impl World {
         }
         // A member may have just been replaced, with its new instance still fetching slots.
         let stable = || self.is_topology_stable() && self.all_ready();
-        self.wait_until("the topology is stable and every member is serving", stable).await
+        // Several nodes may be waiting to join, and each of their changes gets the full time.
+        let epoch = || self.topology().map(|topology| topology.epoch);
+        for _ in 0..self.machines.len() {
+            let epoch_before = epoch();
+            let result = self.wait_until(STABLE, stable).await;
+            if result.is_ok() || epoch() == epoch_before {
+                return result;
+            }
+        }
+        Err(format!("the topology kept changing while waiting until {STABLE}"))
     }
 
     /// Starts nodes that become members while they are down. This happens if the vote on a join

@@ -30,8 +30,10 @@ use crate::world::World;
 
 /// The timeout for one attempt to write a line, or to read one page of an export.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
-/// An import that takes longer than this is considered stuck.
-const IMPORT_TIMEOUT: Duration = LINE_TIMEOUT.saturating_add(Duration::from_secs(2));
+/// An import that takes longer than this is considered stuck. A line may wait for the clock to be
+/// saved, and then as long again for a quorum.
+const IMPORT_TIMEOUT: Duration =
+    LINE_TIMEOUT.saturating_mul(2).saturating_add(Duration::from_secs(2));
 /// Identifies this client in the history.
 const CLIENT: usize = 93;
 /// Each run picks one of these ages for its foreign lines. Only recent lines produce hints.
