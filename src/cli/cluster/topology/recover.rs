@@ -25,7 +25,9 @@ const RECOVERY_PATH: &str = "/cluster/recovery";
 const MEMBER_STATE_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Recover a cluster that has permanently lost most of its members, or most copies of a slot.
+/// Recover a cluster that has permanently lost a majority.
+///
+/// That can be a majority of its members, or of the replicas of a slot.
 ///
 /// Use this command only if the missing members (for example, two out of three) have lost their
 /// disks. If the disks still exist, start those members instead.
