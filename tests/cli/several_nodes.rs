@@ -87,10 +87,20 @@ fn keys_with_a_prefix_are_deleted_page_by_page() {
     let exact = json!({"op": "delete", "key_base64": "Yf8="});
     assert_eq!(sent["ops"], json!([{"op": "delete", "key": "a/1"}, exact]));
 
-    let everything = FakeNode::start(&[("GET /kv?limit=1000&prefix=", 200, last)]);
-    let (code, _, stderr) = everything.run(&["delete", "--prefix", ""]);
-    assert_eq!(code, 2, "{stderr}");
-    assert!(stderr.contains("nothing was deleted"), "{stderr}");
+    let everything = FakeNode::start(&[
+        ("GET /kv?limit=1000&prefix=", 200, last),
+        ("POST /batch", 200, r#"{"done":1,"failed":0,"results":[]}"#),
+    ]);
+    for arguments in [&["delete", "--prefix", "", "--yes"][..], &["delete", "--all"]] {
+        let (code, _, stderr) = everything.run(arguments);
+        assert_eq!(code, 2, "{stderr}");
+        assert!(stderr.contains("nothing was deleted") && stderr.contains("--all"), "{stderr}");
+    }
+    assert_eq!(everything.run(&["delete", "--all", "--prefix", "a"]).0, 2);
+    assert_eq!(everything.run(&["delete", "--all", "a"]).0, 2);
+    assert!(everything.requests().iter().all(|request| request.starts_with("GET")));
+
+    assert_eq!(everything.run(&["delete", "--all", "--yes"]).1, "deleted 1 key\n");
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use a3_types::text::pluralize;
 use bytes::Bytes;
-use clap::Args;
+use clap::{ArgGroup, Args};
 use hyper::Method;
 use hyper::header::HeaderMap;
 use serde_json::json;
@@ -24,20 +24,22 @@ Delete all keys with a prefix, after confirmation:
 ///
 /// Deleting a key that does not exist is not an error.
 #[derive(Debug, Args)]
-#[command(after_help = EXAMPLES)]
+#[command(
+    after_help = EXAMPLES,
+    group = ArgGroup::new("several").conflicts_with_all(["key", "if_match", "idempotency_key", "trace"])
+)]
 pub(in crate::cli) struct Delete {
     /// Key to delete (1 to 1024 bytes).
-    #[arg(value_parser = key_parser(), required_unless_present = "prefix")]
+    #[arg(value_parser = key_parser(), required_unless_present = "several")]
     key: Option<KeyArg>,
     /// Delete all keys with this prefix. This is not atomic, so keys written in the meantime may or
     /// may not be deleted.
-    #[arg(
-        long,
-        value_parser = key_parser(),
-        conflicts_with_all = ["key", "if_match", "idempotency_key", "trace"]
-    )]
+    #[arg(long, value_parser = key_parser(), group = "several")]
     prefix: Option<KeyArg>,
-    /// Do not ask for confirmation before deleting a prefix.
+    /// Delete all keys in the cluster.
+    #[arg(long, group = "several")]
+    all: bool,
+    /// Do not ask for confirmation before deleting a prefix or all keys.
     // `requires = "prefix"` would not work here: clap skips that check when a key is given, because
     // the key conflicts with `--prefix`.
     #[arg(short, long, conflicts_with = "key")]
@@ -48,7 +50,16 @@ pub(in crate::cli) struct Delete {
 
 impl Delete {
     pub(in crate::cli) fn run(self) -> Result<(), CliError> {
+        if self.all {
+            return block_on(delete_prefix(&self.write, &[], self.yes));
+        }
         if let Some(prefix) = &self.prefix {
+            // An empty prefix usually comes from an unset shell variable.
+            if prefix.0.is_empty() {
+                return Err(CliError::Usage(
+                    "nothing was deleted: --prefix is empty; to delete all keys, use --all".into(),
+                ));
+            }
             return block_on(delete_prefix(&self.write, &prefix.0, self.yes));
         }
 
@@ -125,9 +136,8 @@ async fn confirm_deletion(deletion: &PrefixDeletion<'_>, output: Output) -> Resu
     match ask_yes_no(&format!("delete {keys} ({}{or_more})?", page.items.len()))? {
         Some(true) => Ok(()),
         Some(false) => Err(CliError::Failed("nothing was deleted".into())),
-        // An empty prefix may come from an unset shell variable, and would delete every key.
         None if deletion.prefix.is_empty() => Err(CliError::Usage(
-            "nothing was deleted: an empty prefix matches all keys, so it needs --yes".into(),
+            "nothing was deleted: without a terminal, --all needs --yes".into(),
         )),
         None => {
             output.warn_unconfirmed("deleting the keys");

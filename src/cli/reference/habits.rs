@@ -26,7 +26,7 @@ const UNKNOWN_COMMAND_ADVICE: &[(&[&str], &str)] = &[
     (&["ttl"], "to see when a value expires: a3 ls KEY --long"),
     (&["persist"], "to keep a value forever: a3 touch KEY none"),
     (&["remove", "unlink"], "to delete a key: a3 delete KEY; to remove a member: a3 leave NODE"),
-    (&["flushall", "flushdb"], "to delete all keys: a3 delete --prefix ''"),
+    (&["flushall", "flushdb"], "to delete all keys: a3 delete --all"),
     (&["scan", "find"], "to list keys: a3 ls PREFIX"),
     (&["dbsize", "count", "df"], "to count keys and bytes: a3 du PREFIX"),
     (&["subscribe", "monitor"], "to follow changes: a3 watch PREFIX"),
