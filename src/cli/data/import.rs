@@ -393,11 +393,21 @@ impl ImportBody {
         format!("before the failure:\n{}{position}", self.render_counts())
     }
 
-    /// Fails if any line was rejected, or if the input was truncated.
+    /// Fails if any line was rejected or skipped without a certain reason, or if the input was
+    /// truncated.
     fn check_success(&self) -> Result<(), CliError> {
         let mut failures = Vec::new();
         if self.refused > 0 {
             failures.push(format!("refused {} of {}", self.refused, pluralize(self.lines, "line")));
+        }
+        // Another cluster's export gets here too, because every purge makes its lines look outdated.
+        if let Some(LeftOutKeys { purged, .. }) = &self.left_out
+            && purged.count > 0
+        {
+            failures.push(format!(
+                "skipped {} that the cluster lacks; to store such keys, add --if-absent",
+                pluralize(purged.count, "key")
+            ));
         }
         if !self.complete {
             failures.push(match self.why_incomplete.as_str() {
@@ -463,6 +473,14 @@ mod tests {
             truncated.check_success(),
             Err(CliError::Failed("the file may be incomplete".into()))
         );
+
+        let skipped = |reason: &str| {
+            let left_out = json!({reason: {"count": 2, "keys": ["a", "b"]}});
+            parse(json!({"lines": 2, "older": 2, "complete": true, "left_out": left_out}))
+        };
+        assert_eq!(skipped("changed").check_success(), Ok(()));
+        assert_eq!(skipped("deleted").check_success(), Ok(()));
+        assert!(skipped("purged").check_success().unwrap_err().to_string().contains("--if-absent"));
 
         let problem = json!({"line": 17, "key": "a\n", "code": "bad-line", "detail": "no"});
         let bad = parse(json!({"lines": 9, "refused": 3, "complete": true, "problems": [problem]}));
