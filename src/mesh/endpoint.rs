@@ -65,6 +65,8 @@ pub(super) fn endpoint(
         .http2_keep_alive_interval(options.keep_alive_interval)
         .keep_alive_timeout(options.keep_alive_timeout)
         .keep_alive_while_idle(true)
+        // Late replies to canceled calls count as errors, and must not add up to a closed connection.
+        .http2_max_local_error_reset_streams(None)
         .initial_stream_window_size(options.stream_window_bytes)
         .initial_connection_window_size(options.connection_window_bytes)
         .executor(ConnectionExecutor { spawn: spawn.clone(), cancel_signal: cancel }))

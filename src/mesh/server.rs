@@ -26,6 +26,10 @@ use super::stream::verdicts::ServedProposals;
 use super::wire::proto::mesh_server::{Mesh, MeshServer};
 use super::wire::{self, CallMessage, Malformed, proto, status};
 
+/// How many canceled calls a connection may have queued, as it does after a pause. Any more close
+/// it, which fails its other calls. A canceled call frees its stream, so there can be several each.
+const CANCELED_CALLS_MAX: usize = 8 * STREAMS_MAX as usize;
+
 /// Serves the mesh until `shutdown`, then waits at most `options.drain_timeout` for unfinished
 /// requests. Dropping the future stops the server, too.
 ///
@@ -59,6 +63,7 @@ pub async fn serve(
         .initial_stream_window_size(options.stream_window_bytes)
         .initial_connection_window_size(options.connection_window_bytes)
         .max_concurrent_streams(STREAMS_MAX)
+        .http2_max_pending_accept_reset_streams(Some(CANCELED_CALLS_MAX))
         .http2_keepalive_interval(Some(options.keep_alive_interval))
         .http2_keepalive_timeout(Some(options.keep_alive_timeout));
     let accepted = accept_connections(listener, &options);

@@ -474,6 +474,9 @@ fn connection_builder(tasks: ConnectionTasks, options: &Options) -> Builder<Conn
         .http2()
         .timer(TokioTimer::new())
         .max_concurrent_streams(STREAMS_MAX)
+        // After a pause, every stream may turn out to be canceled. By default, 21 of them close the
+        // connection, and so fail its other requests.
+        .max_pending_accept_reset_streams(STREAMS_MAX as usize)
         .initial_stream_window_size(stream_window)
         .initial_connection_window_size(connection_window)
         .max_header_list_size(HEAD_BUFFER_BYTES as u32)
