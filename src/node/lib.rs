@@ -43,7 +43,7 @@ use a3_ports::{
     Deliveries, Header, NodeState, PeerError, PeerHandler, PeerReply, PeerRequest, StoreError,
 };
 use a3_protocol::topology::bootstrap::JoinMode;
-use a3_types::{ClusterId, Hlc, Identity, InstanceId, Level, NodeNum, ProposalTimeout, Topology};
+use a3_types::{ClusterId, Identity, InstanceId, Level, NodeNum, ProposalTimeout, Topology};
 use futures_util::future::{BoxFuture, join};
 use tokio::time::Instant;
 use tracing::Instrument as _;
@@ -407,13 +407,13 @@ impl PeerHandler for Node {
                 }
                 PeerRequest::Propose { proposal, timeout_ms, trace, wants_steps, followers } => {
                     self.check_joined(Level::Linearizable).map_err(to_peer_error)?;
-                    let sent_at = from.hlc.max(Hlc::from_ms(from.wall_ms));
-                    self.conditional.check_proposal_age(sent_at)?;
+                    let timeout = ProposalTimeout::unpack(timeout_ms);
+                    let late_since = self.conditional.check_proposal_age(&from, timeout)?;
 
                     let span = trace::span(trace.as_deref());
                     let trace = trace::child_of(&span, trace);
-                    let timeout = ProposalTimeout::unpack(timeout_ms);
-                    let reply = self.conditional.serve_proposal(*proposal, followers, timeout);
+                    let reply =
+                        self.conditional.serve_proposal(*proposal, followers, timeout, late_since);
                     let recorder = wants_steps.then(|| trace::Recorder::new(self.parts.me));
                     trace::with_recorder(trace, recorder, reply).instrument(span).await
                 }

@@ -22,7 +22,7 @@ use super::timeout::{Scope, default_timeout};
 use super::write_kind::WriteKind;
 use crate::http::problem::Problem;
 use crate::http::request::conditions::{WriteConditions, prefers_representation};
-use crate::http::request::deadline::attempt_deadline;
+use crate::http::request::deadline::{abandon_after, attempt_deadline};
 use crate::http::request::shares::Requester;
 use crate::http::response::budget::ResponseMemory;
 use crate::http::response::wait::Wait;
@@ -57,18 +57,25 @@ impl WriteRequest<'_> {
         let client_deadline = attempt_deadline(&api.node, &parts.headers, permit.deadline.end())?;
 
         let mut write = self.into_write(&api.default_ttls, level, permit.deadline.at);
-        // Only a plain write stops at the client's deadline. A conditional write is allowed to
-        // finish, because a retry can reuse its result.
+        // Only a plain write stops at the client's deadline. A conditional write is abandoned then,
+        // but may still finish, because a retry can reuse its result.
         if let Write::Plain(put) = &mut write {
             permit.deadline = permit.deadline.cut_at(client_deadline);
             put.deadline = permit.deadline.at;
         }
         let timeout = permit.timeout();
+        let outlasts_client = client_deadline < permit.deadline.end();
 
         // Pin the future here, so that `Permit::run` holds a reference to it instead of a large
         // copy.
         let execution = pin!(execute_write(api, write, timeout.patience));
-        match permit.run(execution).await {
+        let result = if outlasts_client {
+            Box::pin(abandon_after(client_deadline, permit.run(execution))).await?
+        } else {
+            permit.run(execution).await
+        };
+
+        match result {
             Ok(receipt) => Ok(response::receipt_response(
                 kind.status(&receipt),
                 &key,

@@ -13,6 +13,7 @@
 //!   the next home replica, so that all nodes still choose the same proposer.
 //! - The result is the verdict of the state machine. Every verdict except *unknown* is definite.
 
+mod age;
 mod forward;
 pub(crate) mod metrics;
 mod propose;
@@ -28,7 +29,6 @@ mod tests;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use a3_ports::{PeerError, PeerReply};
 use a3_protocol::peers::patience::Timeout;
@@ -138,20 +138,8 @@ impl ConditionalWrites {
         Ok(ring)
     }
 
-    /// Rejects a proposal that was sent long ago, for example while this node was paused. Another
-    /// proposer may have applied the write since. If the result stored under its idempotency key
-    /// has expired, we would apply the write a second time.
-    pub(crate) fn check_proposal_age(&self, sent_at: Hlc) -> Result<(), PeerError> {
-        let age = Duration::from_millis(
-            self.parts.clock.conservative_now_ms().saturating_sub(sent_at.ms()),
-        );
-        if age > self.parts.options.results_kept / 2 {
-            return Err(PeerError::Refused("the proposal has expired".into()));
-        }
-        Ok(())
-    }
-
-    /// Proposes an operation that another node forwarded.
+    /// Proposes an operation that another node forwarded. If it has arrived after its timeout,
+    /// `late_since` is when it was sent.
     ///
     /// # Errors
     /// Fails if this node is not accepting proposals. Nothing was written.
@@ -160,6 +148,7 @@ impl ConditionalWrites {
         proposal: Proposal,
         followers: Vec<Proposal>,
         timeout: impl Into<Timeout>,
+        late_since: Option<Hlc>,
     ) -> Result<PeerReply, PeerError> {
         if self.is_stopping.load(Ordering::Relaxed) {
             return Err(PeerError::Refused("the node is stopping".into()));
@@ -170,11 +159,11 @@ impl ConditionalWrites {
 
         let deadline = timeout.into().starting_at(Instant::now());
         if !followers.is_empty() {
-            return Box::pin(self.serve_sequence(proposal, followers, deadline)).await;
+            return Box::pin(self.serve_sequence(proposal, followers, deadline, late_since)).await;
         }
 
         let is_read = proposal.condition == Condition::never();
-        let verdict = self.propose(proposal, deadline).await;
+        let verdict = self.propose(proposal, deadline, late_since).await;
         let verdict = verdict.map_err(|failure| PeerError::Refused(failure.kind.to_string()))?;
         let verdict = if is_read { verdict } else { without_large_value(verdict) };
 

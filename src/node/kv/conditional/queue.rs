@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use a3_protocol::register::ProposerMachine;
 use a3_types::limits::MESH_MESSAGE_BYTES_MAX;
-use a3_types::{IdempotencyId, Key, Proposal, Record, Verdict};
+use a3_types::{Hlc, IdempotencyId, Key, Proposal, Record, Verdict};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
@@ -74,6 +74,8 @@ struct WaitingOperation {
     ticket_number: u64,
     proposal: Proposal,
     deadline: Deadline,
+    /// When the proposal was sent, if it has arrived after its timeout.
+    late_since: Option<Hlc>,
     trace_context: TraceContext,
     reply: oneshot::Sender<ProposalResult>,
 }
@@ -107,6 +109,7 @@ impl ProposalQueue {
         &self,
         proposal: Proposal,
         deadline: Deadline,
+        late_since: Option<Hlc>,
     ) -> Option<QueueTicket<'_>> {
         let mut keys = self.keys.lock();
         if keys.ticket_count >= OPERATIONS_MAX {
@@ -120,8 +123,14 @@ impl ProposalQueue {
         let (reply, result_receiver) = oneshot::channel();
 
         let trace_context = TraceContext::current();
-        let operation =
-            WaitingOperation { ticket_number: number, proposal, deadline, trace_context, reply };
+        let operation = WaitingOperation {
+            ticket_number: number,
+            proposal,
+            deadline,
+            late_since,
+            trace_context,
+            reply,
+        };
         let unanswered = operation.answer_from(&keys.retry_cache);
 
         let queue = keys.queues.entry(key.clone()).or_default();
@@ -167,13 +176,21 @@ impl ProposalQueue {
 
         let deadlines = queue.waiting_operations.iter().take(count).map(|next| next.deadline);
         let deadline = deadlines.reduce(Deadline::covering)?;
-        let (numbers, proposals, reply_senders): (Vec<_>, Vec<_>, Vec<_>) = queue
-            .waiting_operations
-            .drain(..count)
-            .map(|next| (next.ticket_number, next.proposal, next.reply))
-            .collect();
+        let (numbers, proposals, late_times, reply_senders): (Vec<_>, Vec<_>, Vec<_>, Vec<_>) =
+            queue
+                .waiting_operations
+                .drain(..count)
+                .map(|next| (next.ticket_number, next.proposal, next.late_since, next.reply))
+                .collect();
 
-        let machine = Arc::new(Mutex::new(new_machine(proposals)));
+        let mut machine = new_machine(proposals);
+        for (index, late_since) in late_times.into_iter().enumerate() {
+            if let Some(sent_at) = late_since {
+                machine.mark_late(index, sent_at);
+            }
+        }
+
+        let machine = Arc::new(Mutex::new(machine));
         queue.running_batch = Some((numbers, Arc::clone(&machine)));
         Some(ProposalBatch { machine, deadline, trace_context, reply_senders })
     }
@@ -323,7 +340,7 @@ mod tests {
         let edit = Edit::Write(NewContent::value(vec![0; bytes]));
         let op = OpId(uuid::Uuid::nil());
         let proposal = Proposal { key: key(), condition, edit, op, idempotency: None };
-        queue.enqueue(proposal, (Instant::now() + Duration::from_secs(1)).into())
+        queue.enqueue(proposal, (Instant::now() + Duration::from_secs(1)).into(), None)
     }
 
     fn next_batch(queue: &ProposalQueue) -> Option<ProposalBatch> {

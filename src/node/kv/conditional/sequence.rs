@@ -12,7 +12,7 @@ use std::sync::Arc;
 use a3_ports::{Destination, PeerError, PeerReply, PeerRequest};
 use a3_protocol::register::forwarding::is_stored_for_retries;
 use a3_protocol::topology::ring::Ring;
-use a3_types::{Level, NodeNum, OpId, Proposal, ReplyError, Verdict};
+use a3_types::{Hlc, Level, NodeNum, OpId, Proposal, ReplyError, Verdict};
 
 use super::forward::{may_retry, proposer_timeout};
 use super::propose::{quorum_size, unknown_verdict};
@@ -38,7 +38,7 @@ impl ConditionalWrites {
             Some(&to) if to != self.parts.me => {
                 self.forward_sequence(to, &ring, proposals, deadline).await
             }
-            _ => self.propose_sequence(proposals, deadline).await,
+            _ => self.propose_sequence(proposals, deadline, None).await,
         };
 
         // Drop the trailing `Unavailable` results. Those writes had no effect, so the caller can
@@ -68,10 +68,11 @@ impl ConditionalWrites {
         first: Proposal,
         mut proposals: Vec<Proposal>,
         deadline: Deadline,
+        late_since: Option<Hlc>,
     ) -> Result<PeerReply, PeerError> {
         proposals.insert(0, first);
-        let mut verdicts =
-            self.propose_sequence(proposals, deadline).await.into_iter().map(without_large_value);
+        let verdicts = self.propose_sequence(proposals, deadline, late_since).await;
+        let mut verdicts = verdicts.into_iter().map(without_large_value);
 
         let first = verdicts.next().ok_or_else(|| {
             PeerError::Refused("the node cannot act as proposer right now".into())
@@ -153,6 +154,7 @@ impl ConditionalWrites {
         self: &Arc<Self>,
         mut proposals: Vec<Proposal>,
         deadline: Deadline,
+        late_since: Option<Hlc>,
     ) -> Vec<Verdict> {
         let Some(ring) = self.ring_for_all(&proposals) else { return Vec::new() };
         let key = proposals[0].key.clone();
@@ -162,7 +164,7 @@ impl ConditionalWrites {
 
         let mut tickets = Vec::new();
         for proposal in &mut proposals {
-            let Ok(ticket) = self.enqueue(proposal, &ring, deadline) else { break };
+            let Ok(ticket) = self.enqueue(proposal, &ring, deadline, late_since) else { break };
             tickets.push(ticket);
             if self.queue.is_busy() {
                 break;

@@ -1,13 +1,14 @@
 //! Tests three proposers in virtual time, against fake replicas that reply or fail as configured.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use a3_ports::testing::ModelStore;
-use a3_ports::{PeerRequest, ReplicaCall, ReplicaReply, ReplicaRequest, ReplyTo, Spawn};
+use a3_ports::{Header, PeerRequest, ReplicaCall, ReplicaReply, ReplicaRequest, ReplyTo, Spawn};
 use a3_protocol::topology::ring::Ring;
 use a3_types::{
-    Ballot, Condition, Content, EntityTags, Epoch, Hlc, IdempotencyId, Key, NodeNum, Record,
-    Refusal, Topology, Version, WriterId,
+    Ballot, Condition, Content, EntityTags, Epoch, Hlc, IdempotencyId, InstanceId, Key, NodeNum,
+    ProposalTimeout, Record, Refusal, Topology, Version, WriterId,
 };
 use futures_util::future::join_all;
 use metrics_exporter_prometheus::PrometheusBuilder;
@@ -76,7 +77,7 @@ impl Wiring for Net {
         match self.mode(to) {
             Mode::Up | Mode::Overloaded => {
                 proposer
-                    .serve_proposal(*proposal, Vec::new(), Duration::from_millis(timeout_ms))
+                    .serve_proposal(*proposal, Vec::new(), Duration::from_millis(timeout_ms), None)
                     .await
             }
             Mode::Down => Err(PeerError::Unreachable),
@@ -348,13 +349,48 @@ async fn idempotent_write_skips_a_silent_proposer_and_is_unknown_if_the_next_fai
     }
 }
 
+/// Checks at n1 the age of a proposal that n2 sent with these clock readings and a timeout of 1 s.
+fn check_age(world: &World, wall_ms: u64, hlc_ms: u64) -> Result<Option<Hlc>, PeerError> {
+    let from = Header {
+        cluster: None,
+        node: NodeNum(2),
+        instance: InstanceId(uuid::Uuid::nil()),
+        hlc: Hlc::from_ms(hlc_ms),
+        wall_ms,
+        mark: None,
+        known_mark: None,
+    };
+    let timeout = ProposalTimeout { timeout_ms: 1_000, patience_ms: 0 };
+    world.nodes[0].1.check_proposal_age(&from, timeout)
+}
+
 #[tokio::test(start_paused = true)]
 async fn proposal_is_rejected_long_before_its_result_could_be_forgotten() {
     let world = world(3);
     let is_accepted = |minutes: u64| {
-        world.nodes[0].1.check_proposal_age(Hlc::from_ms(NOW_MS - minutes * 60_000)).is_ok()
+        let sent_ms = NOW_MS - minutes * 60_000;
+        check_age(&world, sent_ms, sent_ms).is_ok()
     };
     assert_eq!([1, 6].map(is_accepted), [true, false]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn proposal_is_late_by_the_wall_clock_of_its_sender() {
+    for sender_now_ms in [NOW_MS - 5_000, NOW_MS, NOW_MS + 5_000] {
+        let world = world(3);
+        world.nodes[0].1.parts.clock.observe_wall(NodeNum(2), sender_now_ms, Duration::ZERO);
+
+        // After a crash, a node's timestamps are ahead of its wall clock.
+        for lead_ms in [0, 3_000] {
+            let late_since = |age_ms: u64| {
+                let sent_ms = sender_now_ms - age_ms;
+                check_age(&world, sent_ms, sent_ms + lead_ms).unwrap()
+            };
+
+            assert_eq!(late_since(100), None);
+            assert_eq!(late_since(1_500), Some(Hlc::from_ms(sender_now_ms - 1_500 + lead_ms)));
+        }
+    }
 }
 
 #[tokio::test(start_paused = true)]

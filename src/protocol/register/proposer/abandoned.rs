@@ -6,16 +6,19 @@
 //! Withdrawing such an *abandoned* operation is no answer, because on slow disks every attempt
 //! would be withdrawn before its ballot ends. It is still applied, so that a retry finds its
 //! result, unless the key has been written since its batch began.
+//!
+//! A *late* operation has reached the proposer after its timeout, so its client may have left long
+//! before the batch began. It is skipped if the key has been written since the operation was sent.
 
-use a3_types::Hlc;
+use a3_types::{Hlc, Verdict};
 
 use super::ProposerMachine;
 use crate::register::promised_state::PromisedState;
 
 impl ProposerMachine {
-    /// Sets when the batch began. All of its clients were still waiting then, so whatever they
-    /// write after leaving has a later timestamp, provided that its coordinator has heard from this
-    /// node lately or has a correct clock.
+    /// Sets when the batch began. All clients of timely operations were still waiting then, so
+    /// whatever they write after leaving has a later timestamp, provided that its coordinator has
+    /// heard from this node lately or has a correct clock.
     #[must_use]
     pub fn with_start_time(self, started_at: Hlc) -> Self {
         Self { started_at, ..self }
@@ -26,9 +29,26 @@ impl ProposerMachine {
         self.abandoned_operations.push(index);
     }
 
+    /// Notes that an operation has arrived after its timeout.
+    pub fn mark_late(&mut self, index: usize, sent_at: Hlc) {
+        self.late_operations.insert(index, sent_at);
+    }
+
     /// Whether an operation must be skipped, because its client may have written the key since.
-    pub(super) fn is_overtaken(&self, index: usize, state: &PromisedState<'_>) -> bool {
-        self.abandoned_operations.contains(&index)
-            && state.base_record().is_some_and(|base| base.written > self.started_at)
+    /// `earlier` has the verdicts of the operations that precede it in the batch.
+    pub(super) fn is_overtaken(&self, state: &PromisedState<'_>, earlier: &[Verdict]) -> bool {
+        let index = earlier.len();
+        let was_written_after = |time| state.base_record().is_some_and(|base| base.written > time);
+        let Some(&sent_at) = self.late_operations.get(&index) else {
+            return self.abandoned_operations.contains(&index)
+                && was_written_after(self.started_at);
+        };
+
+        // The client's next write may have arrived first, and be part of this batch.
+        let is_later_write = |(other, verdict): (usize, &Verdict)| {
+            let was_sent_later = self.late_operations.get(&other).is_none_or(|at| *at > sent_at);
+            was_sent_later && matches!(verdict, Verdict::Applied { .. })
+        };
+        was_written_after(sent_at) || earlier.iter().enumerate().any(is_later_write)
     }
 }

@@ -36,8 +36,8 @@ impl ProposerMachine {
         let mut capacity_left = results.capacity_left();
 
         let mut verdicts = Vec::with_capacity(self.proposals.len());
-        for (index, proposal) in self.proposals.iter().enumerate() {
-            if let Some(verdict) = self.early_verdict(index, state, &results, capacity_left) {
+        for proposal in &self.proposals {
+            if let Some(verdict) = self.early_verdict(&verdicts, state, &results, capacity_left) {
                 verdicts.push(verdict);
                 continue;
             }
@@ -65,15 +65,17 @@ impl ProposerMachine {
             .collect()
     }
 
-    /// Returns a verdict if the operation must not be evaluated, for example because it is a retry.
+    /// Returns a verdict if the operation that follows the `earlier` ones must not be evaluated, for
+    /// example because it is a retry.
     fn early_verdict(
         &self,
-        index: usize,
+        earlier: &[Verdict],
         state: &PromisedState<'_>,
         results: &ResultHistoryBuilder<'_, '_>,
         capacity_left: usize,
     ) -> Option<Verdict> {
-        if self.expired_operations.contains(&index) || self.is_overtaken(index, state) {
+        let index = earlier.len();
+        if self.expired_operations.contains(&index) {
             return Some(Verdict::Conflict);
         }
 
@@ -87,6 +89,8 @@ impl ProposerMachine {
 
         if self.is_outcome_unknown(index, state) {
             Some(self.unknown_verdict())
+        } else if self.is_overtaken(state, earlier) {
+            Some(Verdict::Conflict)
         } else if earlier_result.is_some() {
             Some(Verdict::IdempotencyKeyReused)
         } else if request.is_some() && capacity_left == 0 {

@@ -88,7 +88,7 @@ impl Wiring for Wire {
             PeerRequest::Propose { proposal, timeout_ms, .. } => {
                 driver
                     .conditional_writes
-                    .serve_proposal(*proposal, Vec::new(), Duration::from_millis(timeout_ms))
+                    .serve_proposal(*proposal, Vec::new(), Duration::from_millis(timeout_ms), None)
                     .await
             }
             _ => Err(PeerError::Unreachable),

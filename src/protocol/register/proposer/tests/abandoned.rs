@@ -34,3 +34,42 @@ fn abandoned_operation_completes_its_own_accepted_state() {
 
     assert_eq!(outcome(&step), "applied 2 created true");
 }
+
+#[test]
+fn late_operation_is_skipped_only_if_the_key_was_written_since_it_was_sent() {
+    for (row, expected) in [(v(3, 0), "applied 2 created false"), (v(4, 0), "conflict")] {
+        let mut machine = machine(1, Condition::default()).with_start_time(STARTED_AT);
+        machine.mark_late(0, Hlc(3));
+
+        let step = Replicas::holding([Some(row); 3]).run(&mut machine, b(10), EVERYWHERE);
+
+        assert_eq!(outcome(&step), expected, "{row:?}");
+    }
+}
+
+#[test]
+fn late_operation_does_not_follow_its_successor_in_one_batch() {
+    for (first_sent_at, expected) in [
+        (None, "applied 2 created true; conflict"),
+        (Some(4), "applied 2 created true; conflict"),
+        // The writes of one sequence are sent together.
+        (Some(3), "applied 2 created true; applied 4 created false"),
+    ] {
+        let proposals = vec![proposal(1, Condition::default()), proposal(2, Condition::default())];
+        let mut machine = ProposerMachine::new(
+            placement(&[ALL], &[]),
+            key(),
+            proposals,
+            Version::default(),
+            None,
+        );
+        if let Some(sent_at) = first_sent_at {
+            machine.mark_late(0, Hlc(sent_at));
+        }
+        machine.mark_late(1, Hlc(3));
+
+        let step = Replicas::new(3).run(&mut machine, b(10), EVERYWHERE);
+
+        assert_eq!(outcome(&step), expected, "{first_sent_at:?}");
+    }
+}
