@@ -66,7 +66,7 @@ def test_proxy_keeps_the_connection() -> None:
         answers = list(pool.map(create, KEYS))
         check(not any(answer.ok for answer in answers), "every create fails")
         ended = [answer for answer in answers if answer.status == 504 and b"A3-Deadline" in answer.body]
-        check(ended and all(answer.outcome == "unknown" for answer in ended), f"{len(ended)} end at their deadline, with an unknown outcome")
+        check({answer.outcome for answer in ended} == {"unknown"}, f"{len(ended)} end at their deadline, with an unknown outcome")
 
         deletes = [pool.submit(cluster.ask, "n1", "DELETE", path_of(key, consistency="one")) for key in KEYS]
         check(all(delete.result().ok for delete in deletes), "the deletes are acknowledged")

@@ -5,6 +5,7 @@
 //! its hints. By then n3 also rejects older epochs, so n1 cannot form a quorum with it if it returns.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 
 use a3_ports::{PeerReply, PeerRequest};
 use a3_protocol::topology::ring::Ring;
@@ -42,10 +43,13 @@ impl SlotTransfer {
                 continue;
             };
 
-            if !reports.contains_key(&fallback) {
-                reports.insert(fallback, self.hinted_slots_of(ring, fallback).await);
-            }
-            let obstacle = match &reports[&fallback] {
+            let report = match reports.entry(fallback) {
+                Entry::Occupied(known) => known.into_mut(),
+                Entry::Vacant(unknown) => {
+                    unknown.insert(self.hinted_slots_of(ring, fallback).await)
+                }
+            };
+            let obstacle = match report {
                 Ok(slots) => slots.contains(pending.slot).then(|| {
                     "it is the fallback, and has undelivered hints for the surviving replica"
                         .to_owned()
