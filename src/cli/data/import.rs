@@ -60,7 +60,8 @@ Store each row as a JSON object:
 /// Import CSV, JSON, or an export from a3, Consul or etcd.
 ///
 /// The format, encoding, separator and columns are detected automatically. If a line is rejected,
-/// the others are still stored and the command exits with code 1.
+/// the others are still stored and the command exits with code 1. It also does if it skips a key
+/// that the cluster may never have had.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(in crate::cli) struct Import {
@@ -405,7 +406,8 @@ impl ImportBody {
             && purged.count > 0
         {
             failures.push(format!(
-                "skipped {} that the cluster lacks; to store such keys, add --if-absent",
+                "skipped {} that the cluster lacks, and may have deleted; if the file is from \
+                 another cluster, add --if-absent, which stores deleted keys too",
                 pluralize(purged.count, "key")
             ));
         }

@@ -17,7 +17,7 @@ pub const PATIENCE: Duration = Duration::from_secs(4);
 /// A shorter timeout asks for quick failures, so it gets no patience.
 const PATIENT_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 /// A node is silent once it has ignored a probe for this long, plus two round trips.
-const SILENCE_MIN: Duration = Duration::from_millis(500);
+pub const SILENCE_MIN: Duration = Duration::from_millis(500);
 
 /// Returns the patience that goes with a configured timeout.
 pub fn patience_for(configured_timeout: Duration) -> Duration {

@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use a3_ports::{Header, PeerError};
+use a3_protocol::peers::patience::{SILENCE_MIN, Timeout};
 use a3_types::{Hlc, ProposalTimeout};
 
 use super::ConditionalWrites;
@@ -32,7 +33,13 @@ impl ConditionalWrites {
         // short for that, so compare it on the sender's wall clock.
         let lead_ms = clock.offset_from_node_ms(from.node).unwrap_or(0);
         let sender_now_ms = clock.wall_ms().saturating_add_signed(lead_ms.saturating_neg());
-        let is_late = sender_now_ms.saturating_sub(from.wall_ms) >= timeout.timeout_ms.into();
-        Ok(is_late.then_some(sent_at))
+        let transit = Duration::from_millis(sender_now_ms.saturating_sub(from.wall_ms));
+        Ok((transit >= shortest_wait(timeout.into())).then_some(sent_at))
     }
+}
+
+/// Returns how long the sender waits at least. One that has only its patience left still waits until
+/// the proposer counts as silent.
+fn shortest_wait(timeout: Timeout) -> Duration {
+    timeout.duration.max(timeout.patience.min(SILENCE_MIN))
 }

@@ -163,7 +163,8 @@ impl ConditionalWrites {
         }
 
         let is_read = proposal.condition == Condition::never();
-        let verdict = self.propose(proposal, deadline, late_since).await;
+        // A read undoes nothing, however late it is.
+        let verdict = self.propose(proposal, deadline, late_since.filter(|_| !is_read)).await;
         let verdict = verdict.map_err(|failure| PeerError::Refused(failure.kind.to_string()))?;
         let verdict = if is_read { verdict } else { without_large_value(verdict) };
 

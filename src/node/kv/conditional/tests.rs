@@ -349,9 +349,8 @@ async fn idempotent_write_skips_a_silent_proposer_and_is_unknown_if_the_next_fai
     }
 }
 
-/// Checks at n1 the age of a proposal that n2 sent with these clock readings and a timeout of 1 s.
-fn check_age(world: &World, wall_ms: u64, hlc_ms: u64) -> Result<Option<Hlc>, PeerError> {
-    let from = Header {
+fn header_of_n2(wall_ms: u64, hlc_ms: u64) -> Header {
+    Header {
         cluster: None,
         node: NodeNum(2),
         instance: InstanceId(uuid::Uuid::nil()),
@@ -359,9 +358,25 @@ fn check_age(world: &World, wall_ms: u64, hlc_ms: u64) -> Result<Option<Hlc>, Pe
         wall_ms,
         mark: None,
         known_mark: None,
-    };
+    }
+}
+
+/// Checks at n1 the age of a proposal that n2 sent with these clock readings and a timeout of 1 s.
+fn check_age(world: &World, wall_ms: u64, hlc_ms: u64) -> Result<Option<Hlc>, PeerError> {
     let timeout = ProposalTimeout { timeout_ms: 1_000, patience_ms: 0 };
-    world.nodes[0].1.check_proposal_age(&from, timeout)
+    world.nodes[0].1.check_proposal_age(&header_of_n2(wall_ms, hlc_ms), timeout)
+}
+
+#[tokio::test(start_paused = true)]
+async fn proposal_with_only_patience_left_is_not_late_at_once() {
+    let world = world(3);
+    let is_late = |age_ms: u64| {
+        let from = header_of_n2(NOW_MS - age_ms, NOW_MS - age_ms);
+        let timeout = ProposalTimeout { timeout_ms: 0, patience_ms: 3_000 };
+        world.nodes[0].1.check_proposal_age(&from, timeout).unwrap().is_some()
+    };
+
+    assert_eq!([0, 300, 600].map(is_late), [false, false, true]);
 }
 
 #[tokio::test(start_paused = true)]
