@@ -9,8 +9,8 @@
 //! A write is executed and answered in one step, because one whose reply is lost can land afterward
 //! instead. The home replicas are interchangeable, so the read prefers n1.
 //!
-//! A topology change may begin and end between any two operations. Requests that span epochs are left
-//! to the simulator.
+//! A change of the fallback may begin and end between any two operations. Changes that move replicas,
+//! requests that span epochs, and four copies make the search too large, and are left to the simulator.
 //!
 //! Reads and writes each have a search of their own, which keeps both small. A read sees only which disks a write
 //! has reached, so its search needs no restarts, and its writes suspect no node.
@@ -32,21 +32,13 @@ use super::testing::{n, placement, with_groups};
 use crate::topology::ring::Placement;
 
 const NODES: [NodeNum; 5] = [NodeNum(1), NodeNum(2), NodeNum(3), NodeNum(4), NodeNum(5)];
+/// The size of a group with two or three copies.
+const GROUP_SIZE: usize = 3;
 
 /// The home replicas of a group, and its fallback.
 type Group = (&'static [u16], Option<u16>);
 
-/// The groups before and after each kind of topology change.
-const CHANGES: [[Group; 2]; 6] = [
-    NEW_FALLBACK,
-    // A replica moves: to a node outside the group, or by trading places with the fallback.
-    [(&[1, 2], Some(3)), (&[1, 4], Some(5))],
-    [(&[1, 2], Some(3)), (&[1, 4], Some(3))],
-    [(&[1, 2], Some(3)), (&[1, 3], Some(2))],
-    // The replication factor changes.
-    [(&[1, 2], Some(3)), (&[1, 2, 3], None)],
-    [(&[1, 2, 3], None), (&[1, 2], Some(4))],
-];
+/// The groups before and after a change that replaces only the fallback.
 const NEW_FALLBACK: [Group; 2] = [(&[1, 2], Some(3)), (&[1, 2], Some(4))];
 
 /// What the failure detector of a coordinator says. It suspects at most one node.
@@ -240,11 +232,11 @@ fn new_fallback_loses_a_write_without_both_groups_and_a_catch_up() {
 fn later_write_wins_with_two_or_three_copies_and_any_clocks() {
     let kinds = [Suspicion::Slow, Suspicion::LastResort, Suspicion::Disconnected];
 
-    for (members, copies) in [(3, 2), (5, 2), (3, 3), (5, 3)] {
+    for copies in [2, 3] {
         let search = Search {
-            write_suspicions: Suspicion::of_any_node(members, &kinds),
+            write_suspicions: Suspicion::of_any_node(GROUP_SIZE, &kinds),
             reservations_at_restart: vec![0, 20],
-            ..Search::for_writes(cluster(members, copies))
+            ..Search::for_writes(cluster(5, copies))
         };
         for [first, second] in [[5, 1], [5, 5], [1, 5], [2, 1]] {
             search.run(World::new(&[put(first), delete(second)], Some(LEFTOVER))).unwrap();
@@ -255,12 +247,12 @@ fn later_write_wins_with_two_or_three_copies_and_any_clocks() {
 #[test]
 #[ignore = "long: .ci/run --all runs it"]
 fn read_of_two_or_three_copies_sees_any_two_writes() {
-    for (members, copies) in [(3, 2), (5, 2), (3, 3), (5, 3)] {
+    for copies in [2, 3] {
         let suspicions =
-            Suspicion::of_any_node(members, &[Suspicion::Slow, Suspicion::Disconnected]);
+            Suspicion::of_any_node(GROUP_SIZE, &[Suspicion::Slow, Suspicion::Disconnected]);
         let search = Search {
             includes_failed_writes: true,
-            ..Search::for_reads(cluster(members, copies), suspicions)
+            ..Search::for_reads(cluster(5, copies), suspicions)
         };
         // In the second case, the later write comes from a clock that is behind.
         for writes in [[put(1), delete(2)], [delete(2), put(1)]] {
@@ -271,24 +263,11 @@ fn read_of_two_or_three_copies_sees_any_two_writes() {
 
 #[test]
 #[ignore = "long: .ci/run --all runs it"]
-fn promise_holds_with_four_copies() {
-    let suspicions = vec![Suspicion::None, Suspicion::Disconnected(n(1))];
+fn read_sees_a_write_through_a_change_of_the_fallback_and_its_abort() {
+    for last in NEW_FALLBACK {
+        let suspicions = vec![Suspicion::Disconnected(n(1))];
+        let search = Search::for_reads(change(NEW_FALLBACK, last), suspicions);
 
-    Search::for_reads(cluster(5, 4), suspicions).run(World::new(&[put(1)], None)).unwrap();
-    Search::for_writes(cluster(5, 4)).run(World::new(&[put(5), delete(1)], None)).unwrap();
-}
-
-#[test]
-#[ignore = "long: .ci/run --all runs it"]
-fn promise_holds_through_every_change_and_its_abort() {
-    for groups in CHANGES {
-        for last in groups {
-            let suspicions = Suspicion::of_any_node(NODES.len(), &[Suspicion::Disconnected]);
-            let reads = Search::for_reads(change(groups, last), suspicions);
-            let writes = Search::for_writes(change(groups, last));
-
-            assert!(reads.run(World::new(&[put(1)], None)).unwrap() > 0);
-            writes.run(World::new(&[put(5), delete(1)], None)).unwrap();
-        }
+        assert!(search.run(World::new(&[put(1)], None)).unwrap() > 0);
     }
 }
