@@ -21,7 +21,8 @@ Show the version and each replica's copy:
 Show what each node did:
   a3 get color --trace";
 
-const HINT_ONLY_WARNING: &str = "a3: only a fallback replied, so this read is not strict and may be stale (see: a3 explain strict)";
+const HINT_ONLY_WARNING: &str = "a3: only a fallback replied, so this read is not strict and may be \
+    stale (see: a3 explain strict)";
 const FALLBACK_NOTE: &str =
     "a3: a fallback stood in for a replica, so this read is not strict (see: a3 explain strict)";
 

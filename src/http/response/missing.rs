@@ -25,7 +25,11 @@ pub(super) fn explain_missing_quorum(
     operation: FailedOperation,
     failure: &Failure,
 ) -> Option<String> {
-    let placement = failure.placement.as_ref().filter(|_| failure.level == Level::Quorum)?;
+    if failure.level != Level::Quorum {
+        return None;
+    }
+
+    let placement = failure.placement.as_ref()?;
     let is_prefix_full = |(_, error): &(_, _)| *error == ReplyError::Refused(Refusal::PrefixFull);
     let homes = placement.home_replicas().into_iter();
     let missing: BTreeSet<NodeNum> = homes.filter(|node| is_missing(failure, *node)).collect();

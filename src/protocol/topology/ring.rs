@@ -184,7 +184,7 @@ impl Placement {
     pub fn groups(&self) -> impl Iterator<Item = Group<'_>> + Clone {
         let old = self.write_sets.first().map(|homes| (homes, self.previous_group_fallback));
         let new = self.write_sets.last().map(|homes| (homes, self.group_fallback));
-        let changing = old.filter(|_| self.has_new_group());
+        let changing = if self.has_new_group() { old } else { None };
         changing.into_iter().chain(new).map(|(homes, fallback)| Group { homes, fallback })
     }
 

@@ -65,7 +65,8 @@ fn quorum_size_if_one_dead(copies: usize) -> usize {
 /// before the slot is copied from there.
 pub fn stand_in_for_dead_replica(placement: &Placement, dead: NodeNum) -> Option<NodeNum> {
     let old_group = placement.groups().next()?;
-    old_group.fallback.filter(|_| old_group.shortfall(Level::Quorum, |node| node != dead) > 0)
+    let needs_fallback = old_group.shortfall(Level::Quorum, |node| node != dead) > 0;
+    if needs_fallback { old_group.fallback } else { None }
 }
 
 impl SlotSources {

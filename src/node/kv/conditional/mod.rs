@@ -164,7 +164,8 @@ impl ConditionalWrites {
 
         let is_read = proposal.condition == Condition::never();
         // A read undoes nothing, however late it is.
-        let verdict = self.propose(proposal, deadline, late_since.filter(|_| !is_read)).await;
+        let late_since = if is_read { None } else { late_since };
+        let verdict = self.propose(proposal, deadline, late_since).await;
         let verdict = verdict.map_err(|failure| PeerError::Refused(failure.kind.to_string()))?;
         let verdict = if is_read { verdict } else { without_large_value(verdict) };
 

@@ -116,7 +116,8 @@ impl Disks {
         placement: &Placement,
         shortcut: Option<Shortcut>,
     ) {
-        let (Place::Hint { holder, target }, Some(copy)) = (hint, self.get(hint)) else { return };
+        let Place::Hint { holder, target } = hint else { return };
+        let Some(copy) = self.get(hint) else { return };
         let is_delivered = if placement.remains_home(target) {
             self.store(Place::Row(target), copy) >= Some(copy)
         } else {

@@ -176,7 +176,9 @@ impl World {
         let placement = self.placement(search);
         let is_aborted = *placement == search.placements[0];
         let catches_up = !is_aborted && search.shortcut != Some(Shortcut::NoCatchUp);
-        if let Some(copy) = self.before_change.take().filter(|_| catches_up) {
+        if let Some(copy) = self.before_change.take()
+            && catches_up
+        {
             for home in placement.home_replicas() {
                 self.disks.store(Place::Row(home), copy);
             }
