@@ -217,11 +217,11 @@ mod tests {
         }
 
         #[test]
-        fn proposals_fit_computed_size(proposal in proposal(), timeout_ms: u64, trace in trace()) {
+        fn proposals_fit_computed_size(proposal in proposal(), trace in trace()) {
             let size = proposal_size(&proposal, trace.as_deref());
             let request = PeerRequest::Propose {
                 proposal: Box::new(proposal),
-                timeout_ms,
+                timeout: a3_types::ProposalTimeout { timeout_ms: u32::MAX, patience_ms: u32::MAX },
                 trace,
                 wants_steps: true,
                 followers: Vec::new(),

@@ -43,7 +43,7 @@ use a3_ports::{
     Deliveries, Header, NodeState, PeerError, PeerHandler, PeerReply, PeerRequest, StoreError,
 };
 use a3_protocol::topology::bootstrap::JoinMode;
-use a3_types::{ClusterId, Identity, InstanceId, Level, NodeNum, ProposalTimeout, Topology};
+use a3_types::{ClusterId, Identity, InstanceId, Level, NodeNum, Topology};
 use futures_util::future::{BoxFuture, join};
 use tokio::time::Instant;
 use tracing::Instrument as _;
@@ -405,9 +405,8 @@ impl PeerHandler for Node {
                 PeerRequest::NodeInfo { digest } => {
                     Ok(self.gossip.handle_node_info(from.node, &digest))
                 }
-                PeerRequest::Propose { proposal, timeout_ms, trace, wants_steps, followers } => {
+                PeerRequest::Propose { proposal, timeout, trace, wants_steps, followers } => {
                     self.check_joined(Level::Linearizable).map_err(to_peer_error)?;
-                    let timeout = ProposalTimeout::unpack(timeout_ms);
                     let late_since = self.conditional.check_proposal_age(&from, timeout)?;
 
                     let span = trace::span(trace.as_deref());

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 use a3_ports::{Backup, BackupError};
 use a3_protocol::peers::patience::{Silence, Timeout};
@@ -25,35 +24,28 @@ use super::watch::Watches;
 use super::watch::{ActiveWatch, Cursor, WatchError};
 
 impl Node {
-    /// Executes a plain or a conditional write. It waits `patience` beyond the write's deadline for
-    /// nodes that are not silent.
+    /// Executes a plain or a conditional write.
     ///
     /// # Errors
     /// The failure includes the write's outcome: `applied`, `not_applied` or `unknown`. It is
     /// [`FailureKind::NotReady`] until the node has joined. A clock that has not been compared with
     /// its peers could be far ahead, and would produce a write that cannot be overwritten.
-    pub async fn write_patiently(
-        &self,
-        write: Write,
-        patience: Duration,
-    ) -> Result<Receipt, Failure> {
+    pub async fn write(&self, write: Write) -> Result<Receipt, Failure> {
         let result = match write {
             Write::Plain(put) => {
                 self.check_joined(put.level)?;
-                let deadline = Deadline { at: put.deadline, patience };
-                self.coordinator.put_until(put, deadline, &mut None).await
+                self.coordinator.put(put, &mut None).await
             }
             Write::Conditional(put) => {
                 self.check_joined(Level::Linearizable)?;
-                let deadline = Deadline { at: put.deadline, patience };
                 // Boxed, so that the futures of plain writes stay small.
-                Box::pin(self.conditional.put_until(put, deadline)).await
+                Box::pin(self.conditional.put_if(put)).await
             }
         };
         result.map_err(|failure| self.with_replica_downtime(failure))
     }
 
-    /// Reads a key. It waits `patience` beyond the read's deadline for nodes that are not silent.
+    /// Reads a key.
     ///
     /// `begin_wait` is called before waiting for replicas that are short of memory. It returns a
     /// new deadline, and can let other operations run in the meantime.
@@ -61,25 +53,24 @@ impl Node {
     /// # Errors
     /// Fails if too few replicas replied, or the node has no topology yet
     /// ([`FailureKind::NotReady`]).
-    pub async fn get_patiently(
+    pub async fn get(
         &self,
         get: Get,
-        patience: Duration,
         begin_wait: impl FnOnce() -> Instant,
     ) -> Result<ReadResult, Failure> {
-        let read = |deadline| self.get_once(get.clone(), deadline);
+        let read = |deadline| self.get_once(Get { deadline, ..get.clone() });
         self.coordinator
             .backpressure
-            .read(read, Deadline { at: get.deadline, patience }, begin_wait)
+            .read(read, get.deadline, begin_wait)
             .await
             .map_err(|failure| self.with_replica_downtime(failure))
     }
 
-    async fn get_once(&self, get: Get, deadline: Deadline) -> Result<ReadResult, Failure> {
+    async fn get_once(&self, get: Get) -> Result<ReadResult, Failure> {
         match get.level {
             // Boxed to keep the future small for reads at other levels.
-            Level::Linearizable => Box::pin(self.conditional.get_until(get, deadline)).await,
-            _ => self.coordinator.get_until(get, deadline).await,
+            Level::Linearizable => Box::pin(self.conditional.get(get)).await,
+            _ => self.coordinator.get(get).await,
         }
     }
 
@@ -168,13 +159,13 @@ impl Node {
         is_new: impl Fn(&ReadResult) -> bool,
         deadline: Instant,
     ) -> Result<ReadResult, Failure> {
-        let Timeout { duration, patience } = timeout.into();
+        let timeout = timeout.into();
         let read = || {
-            let deadline = Instant::now() + duration;
-            self.get_patiently(Get { deadline, ..get.clone() }, patience, move || deadline)
+            let deadline = timeout.starting_at(Instant::now());
+            self.get(Get { deadline, ..get.clone() }, move || deadline.at)
         };
         self.watches
-            .long_poll(&get.key, deadline, duration, is_new, || self.is_stopping(), read)
+            .long_poll(&get.key, deadline, timeout.duration, is_new, || self.is_stopping(), read)
             .await
     }
 

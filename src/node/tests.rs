@@ -7,7 +7,7 @@ use a3_ports::{
 };
 use a3_types::{CompareDepth, Epoch, Hlc, Key, LeafSet, Slot};
 
-use super::kv::request::{FailureKind, NewContent, Outcome, Put};
+use super::kv::request::{FailureKind, NewContent, Outcome, Put, Write};
 use super::shared::reply_inbox::ReplyInbox;
 use super::testing::fakes::{FakeClock, FakePeers, FakeStore, new_disk, topology};
 use super::testing::parts::{new_parts, options};
@@ -48,7 +48,7 @@ async fn node_rejects_writes_until_it_has_compared_its_clock() {
         key: Key::new("k").unwrap(),
         content: NewContent::Tombstone,
         level: Level::Quorum,
-        deadline: Instant::now() + Duration::from_millis(100),
+        deadline: (Instant::now() + Duration::from_millis(100)).into(),
     };
 
     let joining = node.join_cluster();
@@ -60,11 +60,11 @@ async fn node_rejects_writes_until_it_has_compared_its_clock() {
     assert!(node.ring().is_some());
     assert!(!node.readiness().ready);
 
-    let failure = node.put(put()).await.unwrap_err();
+    let failure = node.write(Write::Plain(put())).await.unwrap_err();
     assert_eq!((failure.kind, failure.outcome), (FailureKind::NotReady, Some(Outcome::NotApplied)));
 
     joining.await.unwrap();
-    assert_ne!(node.put(put()).await.unwrap_err().kind, FailureKind::NotReady);
+    assert_ne!(node.write(Write::Plain(put())).await.unwrap_err().kind, FailureKind::NotReady);
     tasks.crash();
 }
 

@@ -11,7 +11,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use a3_node::kv::request::{NewContent, Put};
+use a3_node::kv::request::{NewContent, Put, Write};
 use a3_ports::Entropy;
 use a3_protocol::topology::change::TopologyRequest as Change;
 use a3_types::{Key, Level, Topology};
@@ -228,8 +228,13 @@ impl Prober<'_> {
                 self.world.machines[self.any_member()].node().ok_or("no member is up")?;
             let key = self.world.unused_key_in_slot(key).ok_or("no disk has a topology")?;
             let deadline = Instant::now() + DELETE_TIMEOUT;
-            let put = Put { key, content: NewContent::Tombstone, level: Level::Quorum, deadline };
-            node.put(put)
+            let put = Put {
+                key,
+                content: NewContent::Tombstone,
+                level: Level::Quorum,
+                deadline: deadline.into(),
+            };
+            node.write(Write::Plain(put))
                 .await
                 .map_err(|failure| format!("failed to delete an unused key: {failure:?}"))?;
         }

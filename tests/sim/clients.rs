@@ -9,7 +9,7 @@ use std::time::Duration;
 use a3_node::Node;
 use a3_node::kv::request::{ConditionalPut, Edit, Get, NewContent, Put, ReadPurpose, Write};
 use a3_ports::{Entropy, Spawn};
-use a3_protocol::peers::patience::patience_for;
+use a3_protocol::peers::patience::{Timeout, patience_for};
 use a3_types::{Key, Level, Ttl, Version};
 use futures_util::FutureExt;
 use parking_lot::Mutex;
@@ -346,12 +346,12 @@ async fn perform(
     timeout: Duration,
     patience: Duration,
 ) -> Response {
-    let deadline = Instant::now() + timeout;
+    let deadline = Timeout { duration: timeout, patience }.starting_at(Instant::now());
     let Request { key, level, action, conditional } = request.clone();
     let edit = match action {
         Action::Get => {
             let get = Get { key, level, deadline, purpose: ReadPurpose::Value };
-            let found = node.get_patiently(get, patience, || deadline).await;
+            let found = node.get(get, || deadline.at).await;
             return found.map_or_else(Response::Failed, |found| Response::found(&found));
         }
         Action::Put(text) => Edit::Write(NewContent::value(text)),
@@ -375,5 +375,5 @@ async fn perform(
             Write::Conditional(ConditionalPut { key, condition, edit, idempotency, deadline })
         }
     };
-    node.write_patiently(write, patience).await.map_or_else(Response::Failed, Response::Wrote)
+    node.write(write).await.map_or_else(Response::Failed, Response::Wrote)
 }

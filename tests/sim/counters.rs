@@ -202,7 +202,7 @@ impl Client {
             condition: Condition::default(),
             edit: Edit::Update { update, ttl: None },
             idempotency: is_idempotent.then(|| IdempotencyId::from_request(name.as_bytes(), &[])),
-            deadline: Instant::now() + request_timeout(&self.world, machine),
+            deadline: (Instant::now() + request_timeout(&self.world, machine)).into(),
         }
     }
 
@@ -218,7 +218,10 @@ impl Client {
 
         let started_at = world.tick();
         world.trace.log(format_args!("{name} updates {key:?} at {}", machine.socket));
-        let response = run_on_node(world, machine, async move |node| node.put_if(put).await).await;
+        let response = run_on_node(world, machine, async move |node| {
+            node.write(Write::Conditional(put)).await
+        })
+        .await;
         if let Some(Err(Failure { kind: FailureKind::NotUpgraded, .. })) = response {
             world.history.count("counters: not upgraded");
         }
@@ -245,7 +248,7 @@ impl Client {
         let puts: Vec<_> =
             names.iter().map(|name| self.request(machine, name, is_idempotent)).collect();
         let key = puts[0].key.clone();
-        let deadline = puts[0].deadline;
+        let deadline = puts[0].deadline.at;
         let batch = puts.into_iter().map(Write::Conditional).map(BatchOperation::Write).collect();
 
         let started_at = world.tick();
@@ -307,11 +310,11 @@ pub(crate) async fn last_value(world: &World, key: &Key) -> Result<String, Strin
         let get = Get {
             key: key.clone(),
             level: Level::Linearizable,
-            deadline,
+            deadline: deadline.into(),
             purpose: ReadPurpose::Value,
         };
         if let Some(Ok(found)) =
-            run_on_node(world, machine, async move |node| node.get(get).await).await
+            run_on_node(world, machine, async move |node| node.get(get, || deadline).await).await
             && let Response::Found { text, .. } = Response::found(&found)
         {
             return Ok(text.unwrap_or_default());

@@ -145,8 +145,13 @@ async fn placement(State(api): Api, request: Parts) -> Result<Json<PlacementRepo
 /// triggering read repair.
 async fn read_copies(api: &ApiState, key: Key) -> Vec<CopyBody> {
     let deadline = Instant::now() + default_timeout(api, Scope::Lookup).duration;
-    let get = Get { key, level: Level::One, deadline, purpose: ReadPurpose::CompareCopies };
-    let Ok(read) = api.node.get(get).await else { return Vec::new() };
+    let get = Get {
+        key,
+        level: Level::One,
+        deadline: deadline.into(),
+        purpose: ReadPurpose::CompareCopies,
+    };
+    let Ok(read) = api.node.get(get, || deadline).await else { return Vec::new() };
 
     let home_copies = read.copies.iter().filter(|(node, _)| read.replicas.contains(node));
     home_copies.map(CopyBody::from).collect()

@@ -45,7 +45,8 @@ pub(super) async fn read_value(
     let wait = params.wait.unwrap_or_default();
     let deadline =
         Instant::now() + wait + params.timeout.unwrap_or(LARGE_TRANSFER_ADMISSION_TIMEOUT);
-    let get = || Get { key: key.clone(), level, deadline, purpose: form.purpose() };
+    let get =
+        || Get { key: key.clone(), level, deadline: deadline.into(), purpose: form.purpose() };
     let read = || read_with_permit(api, &client, get(), params.timeout);
     let found = match params.wait {
         None => read().await?,
@@ -147,7 +148,7 @@ async fn long_poll(
     let now = Instant::now();
     let scope = Scope::Read { key: &get.key, level: get.level };
     let timeout = timeout.map_or_else(|| default_timeout(api, scope), Timeout::from);
-    let get = Get { deadline: now + timeout.duration, ..get };
+    let get = Get { deadline: timeout.starting_at(now), ..get };
     let is_change = |found: &ReadResult| conditions.ends_long_poll(found);
 
     let recording = RecordedOperation::begin_read(api, &get);
@@ -166,7 +167,8 @@ pub(super) async fn look_up(
     timeout: Option<Duration>,
 ) -> Result<ReadResult, Problem> {
     let deadline = Instant::now() + timeout.unwrap_or(LARGE_TRANSFER_ADMISSION_TIMEOUT);
-    let get = Get { key: key.clone(), level, deadline, purpose: ReadPurpose::Range };
+    let get =
+        Get { key: key.clone(), level, deadline: deadline.into(), purpose: ReadPurpose::Range };
     Box::pin(read_with_permit(api, client, get, timeout)).await
 }
 
@@ -181,8 +183,8 @@ async fn read_with_permit(
     let scope = Scope::Read { key: &get.key, level: get.level };
     let permit = admit(api, client, scope, timeout).await?;
 
-    let extended_deadline = get.deadline;
-    let get = Get { deadline: permit.deadline.at, ..get };
+    let extended_deadline = get.deadline.at;
+    let get = Get { deadline: permit.deadline, ..get };
     let timeout = permit.timeout();
     let begin_wait = || {
         drop(permit);
@@ -190,7 +192,7 @@ async fn read_with_permit(
     };
 
     let recording = RecordedOperation::begin_read(api, &get);
-    let found = api.node.get_patiently(get, timeout.patience, begin_wait).await;
+    let found = api.node.get(get, begin_wait).await;
     recording.end_read(found.as_ref());
     found.map_err(|failure| read_problem(api, failure, timeout))
 }

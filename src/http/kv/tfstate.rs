@@ -292,21 +292,10 @@ impl<'a> TerraformState<'a> {
 
         let key = key.clone();
         let condition = version_condition(expected);
-        let put = ConditionalPut {
-            key,
-            condition,
-            edit,
-            idempotency: None,
-            deadline: permit.deadline.at,
-        };
+        let put =
+            ConditionalPut { key, condition, edit, idempotency: None, deadline: permit.deadline };
         let timeout = permit.timeout();
-        match Box::pin(permit.run(execute_write(
-            self.api,
-            Write::Conditional(put),
-            timeout.patience,
-        )))
-        .await
-        {
+        match Box::pin(permit.run(execute_write(self.api, Write::Conditional(put)))).await {
             Ok(receipt) => Ok(Some(receipt)),
             Err(Failure { kind: FailureKind::ConditionFailed, .. }) => Ok(None),
             Err(failure) => {

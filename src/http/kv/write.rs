@@ -8,12 +8,12 @@ use std::pin::pin;
 use std::time::Duration;
 
 use a3_node::kv::request::{ConditionalPut, Edit, Failure, FailureKind, Put, Receipt, Write};
+use a3_node::shared::deadline::Deadline;
 use a3_types::limits::SMALL_VALUE_BYTES_MAX;
 use a3_types::{Key, Level, PrefixRules, Record, Ttl, Update, UpdateError};
 use axum::http::Method;
 use axum::http::request::Parts;
 use axum::response::Response;
-use tokio::time::Instant;
 
 use super::admission::admit;
 use super::read::look_up;
@@ -56,19 +56,19 @@ impl WriteRequest<'_> {
         let mut permit = admit(api, &client, self.scope(level), timeout).await?;
         let client_deadline = attempt_deadline(&api.node, &parts.headers, permit.deadline.end())?;
 
-        let mut write = self.into_write(&api.default_ttls, level, permit.deadline.at);
+        let mut write = self.into_write(&api.default_ttls, level, permit.deadline);
         // Only a plain write stops at the client's deadline. A conditional write is abandoned then,
         // but may still finish, because a retry can reuse its result.
         if let Write::Plain(put) = &mut write {
             permit.deadline = permit.deadline.cut_at(client_deadline);
-            put.deadline = permit.deadline.at;
+            put.deadline = permit.deadline;
         }
         let timeout = permit.timeout();
         let outlasts_client = client_deadline < permit.deadline.end();
 
         // Pin the future here, so that `Permit::run` holds a reference to it instead of a large
         // copy.
-        let execution = pin!(execute_write(api, write, timeout.patience));
+        let execution = pin!(execute_write(api, write));
         let result = if outlasts_client {
             Box::pin(abandon_after(client_deadline, permit.run(execution))).await?
         } else {
@@ -123,7 +123,7 @@ impl WriteRequest<'_> {
         self,
         default_ttls: &PrefixRules<Option<Ttl>>,
         level: Level,
-        deadline: Instant,
+        deadline: Deadline,
     ) -> Write {
         let Self { key, conditions, method, edit, has_ttl } = self;
 
@@ -144,13 +144,9 @@ impl WriteRequest<'_> {
     }
 }
 
-pub(super) async fn execute_write(
-    api: &ApiState,
-    write: Write,
-    patience: Duration,
-) -> Result<Receipt, Failure> {
+pub(super) async fn execute_write(api: &ApiState, write: Write) -> Result<Receipt, Failure> {
     let recording = RecordedOperation::begin_write(api, &write);
-    let result = api.node.write_patiently(write, patience).await;
+    let result = api.node.write(write).await;
     recording.end_write(result.as_ref());
     result
 }

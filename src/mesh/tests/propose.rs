@@ -2,7 +2,7 @@
 
 use a3_ports::{Destination, Peers};
 use a3_types::limits::PROPOSAL_TIMEOUT_MS_MAX;
-use a3_types::{Condition, Edit, EntityTags, NewContent, Proposal, Verdict};
+use a3_types::{Condition, Edit, EntityTags, NewContent, Proposal, ProposalTimeout, Verdict};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
@@ -19,7 +19,7 @@ pub(super) fn propose(value: usize) -> PeerRequest {
         Proposal { key, condition, edit, op: OpId(Uuid::from_u128(7)), idempotency: None };
     PeerRequest::Propose {
         proposal: Box::new(proposal),
-        timeout_ms: 900,
+        timeout: ProposalTimeout { timeout_ms: 900, ..ProposalTimeout::default() },
         trace: None,
         wants_steps: false,
         followers: Vec::new(),
@@ -82,7 +82,10 @@ async fn unsent_and_rejected_proposals_are_not_executed() {
     let PeerRequest::Propose { proposal, .. } = propose(3) else { panic!("no proposal") };
     let late = PeerRequest::Propose {
         proposal,
-        timeout_ms: PROPOSAL_TIMEOUT_MS_MAX + 1,
+        timeout: ProposalTimeout {
+            timeout_ms: PROPOSAL_TIMEOUT_MS_MAX as u32 + 1,
+            ..ProposalTimeout::default()
+        },
         trace: None,
         wants_steps: false,
         followers: Vec::new(),

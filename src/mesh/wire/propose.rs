@@ -21,7 +21,7 @@ impl CallMessage for proto::ProposeRequest {
     type Value = PeerRequest;
 
     fn write(request: PeerRequest) -> Result<Self, Malformed> {
-        let PeerRequest::Propose { proposal, timeout_ms, trace, wants_steps, followers } = request
+        let PeerRequest::Propose { proposal, timeout, trace, wants_steps, followers } = request
         else {
             return Err(wrong_call_error(&request));
         };
@@ -36,7 +36,7 @@ impl CallMessage for proto::ProposeRequest {
             }
         };
 
-        let ProposalTimeout { timeout_ms, patience_ms } = ProposalTimeout::unpack(timeout_ms);
+        let ProposalTimeout { timeout_ms, patience_ms } = timeout;
         Ok(Self {
             header: None,
             key: key.into_wire(),
@@ -83,7 +83,7 @@ impl CallMessage for proto::ProposeRequest {
 
         Ok(PeerRequest::Propose {
             proposal: Box::new(proposal),
-            timeout_ms: timeout.pack(),
+            timeout,
             trace,
             wants_steps: self.wants_steps,
             followers,
@@ -94,7 +94,7 @@ impl CallMessage for proto::ProposeRequest {
 fn write_follower(proposal: Proposal) -> Result<proto::ProposeRequest, Malformed> {
     proto::ProposeRequest::write(PeerRequest::Propose {
         proposal: Box::new(proposal),
-        timeout_ms: 0,
+        timeout: ProposalTimeout::default(),
         trace: None,
         wants_steps: false,
         followers: Vec::new(),

@@ -145,7 +145,8 @@ impl Node {
                 Err(BatchError::ResponseFull)
             }
             BatchOperation::Get(get) => {
-                let found = self.get(get).await.map_err(BatchError::Failed)?;
+                let deadline = get.deadline.at;
+                let found = self.get(get, || deadline).await.map_err(BatchError::Failed)?;
                 bytes_read.fetch_add(found.value().len(), Ordering::Relaxed);
                 let fits = reserve_memory(found.value());
                 if fits { Ok(BatchResult::Found(found)) } else { Err(BatchError::ResponseFull) }
@@ -197,7 +198,12 @@ mod tests {
     fn put(key: &'static str, deadline: Instant) -> BatchOperation {
         let key = Key::new(key).unwrap();
         let content = NewContent::Tombstone;
-        BatchOperation::Write(Write::Plain(Put { key, content, level: Level::Quorum, deadline }))
+        BatchOperation::Write(Write::Plain(Put {
+            key,
+            content,
+            level: Level::Quorum,
+            deadline: deadline.into(),
+        }))
     }
 
     #[tokio::test(start_paused = true)]

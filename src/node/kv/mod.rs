@@ -6,7 +6,6 @@ pub mod conditional;
 pub mod coordinator;
 mod distance;
 mod epoch_wait;
-mod exact;
 pub mod import;
 pub mod replica;
 pub mod request;

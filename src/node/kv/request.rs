@@ -13,14 +13,15 @@ use a3_types::{
 };
 pub use a3_types::{Edit, NewContent, Ttl};
 use bytes::Bytes;
-use tokio::time::Instant;
+
+use crate::shared::deadline::Deadline;
 
 /// A client's read.
 #[derive(Clone, Debug)]
 pub struct Get {
     pub key: Key,
     pub level: Level,
-    pub deadline: Instant,
+    pub deadline: Deadline,
     pub purpose: ReadPurpose,
 }
 
@@ -68,7 +69,7 @@ pub struct Put {
     pub key: Key,
     pub content: NewContent,
     pub level: Level,
-    pub deadline: Instant,
+    pub deadline: Deadline,
 }
 
 /// A client's write that goes through the key's register: it has a condition, has an
@@ -79,7 +80,7 @@ pub struct ConditionalPut {
     pub condition: Condition,
     pub edit: Edit,
     pub idempotency: Option<IdempotencyId>,
-    pub deadline: Instant,
+    pub deadline: Deadline,
 }
 
 /// A client's write of either kind.

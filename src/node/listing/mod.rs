@@ -303,8 +303,8 @@ impl Lister {
         deadline: Deadline,
     ) -> Result<ReadResult, Failure> {
         let purpose = ReadPurpose::Value;
-        let get = Get { key: key.clone(), level, deadline: deadline.at, purpose };
-        self.coordinator.read(get, deadline).await
+        let get = Get { key: key.clone(), level, deadline, purpose };
+        self.coordinator.read(get).await
     }
 }
 

@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep};
 
 use super::network::Cluster;
 use super::requests::{MEASUREMENT_TIME, NODES, add, increment, put};
-use crate::kv::request::{ConditionalPut, FailureKind};
+use crate::kv::request::{ConditionalPut, FailureKind, Write};
 
 const WRITES: u32 = 160;
 /// By then, each peer's timeout has adapted to its latency.
@@ -107,11 +107,11 @@ async fn failure_just_before_the_deadline_stays_definite() {
     cluster.disconnect_outgoing_links(NodeNum(1));
     let put = ConditionalPut {
         idempotency: Some(IdempotencyId { key: 7, request: 1 }),
-        deadline: Instant::now() + Duration::from_millis(110),
+        deadline: (Instant::now() + Duration::from_millis(110)).into(),
         ..increment(&cluster, NodeNum(3))
     };
 
-    let failure = cluster.node(NodeNum(3)).put_if(put).await.unwrap_err();
+    let failure = cluster.node(NodeNum(3)).write(Write::Conditional(put)).await.unwrap_err();
 
     assert_eq!(failure.kind, FailureKind::Unavailable);
 }

@@ -16,13 +16,14 @@ use std::fs;
 use std::sync::Arc;
 use std::time::Duration;
 
-use a3_protocol::peers::patience::PATIENCE;
+use a3_protocol::peers::patience::{PATIENCE, Timeout};
 use a3_types::units::parse_duration;
 use a3_types::{Condition, Edit, EntityTags, Level, NewContent, NodeNum};
 use tokio::time::{Instant, sleep};
 
 use crate::kv::request::{ConditionalPut, Failure, Get, Put, ReadPurpose, Write};
 use network::Cluster;
+use requests::REQUEST_TIMEOUT;
 
 /// How long a command waits for the messages that follow its response.
 const TRAILING_MESSAGE_DELAY: Duration = Duration::from_millis(20);
@@ -37,7 +38,7 @@ fn describe_failure(failure: &Failure) -> String {
 }
 
 async fn write(cluster: &Cluster, at: &str, write: Write) {
-    let response = match cluster.node(node(at)).write_patiently(write, PATIENCE).await {
+    let response = match cluster.node(node(at)).write(write).await {
         Ok(receipt) => {
             let hints = receipt.hinted.iter().map(|(a, b)| format!(", a hint for {a} on {b}"));
             let acked: Vec<_> = receipt.acked.iter().map(NodeNum::to_string).collect();
@@ -51,7 +52,8 @@ async fn write(cluster: &Cluster, at: &str, write: Write) {
 
 async fn run_command(cluster: &Arc<Cluster>, words: &[&str]) {
     let key = cluster.key.clone();
-    let deadline = Instant::now() + Duration::from_secs(1);
+    let deadline =
+        Timeout { duration: REQUEST_TIMEOUT, patience: PATIENCE }.starting_at(Instant::now());
     let level = Level::Quorum;
     let value = |text: &str| NewContent::value(text.to_owned());
 
@@ -77,7 +79,7 @@ async fn run_command(cluster: &Arc<Cluster>, words: &[&str]) {
         }
         ["get", "at", at] => {
             let get = Get { key, level, deadline, purpose: ReadPurpose::Value };
-            let response = match cluster.node(node(at)).get(get).await {
+            let response = match cluster.node(node(at)).get(get, || deadline.at).await {
                 Ok(found) => cluster.record(found.record.as_ref()),
                 Err(failure) => describe_failure(&failure),
             };

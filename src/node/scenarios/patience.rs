@@ -14,9 +14,8 @@ use super::requests::{
     increment, ms, put,
 };
 use crate::kv::import::{self, ImportEntry, ImportLine, LineResult, SkipReason, WriteMode};
-use crate::kv::request::{ConditionalPut, FailureKind};
+use crate::kv::request::{ConditionalPut, FailureKind, Write};
 use crate::listing::ListRequest;
-use crate::shared::deadline::Deadline;
 use crate::trace::{self, Recorder};
 
 #[tokio::test(start_paused = true)]
@@ -140,7 +139,7 @@ async fn exact_deadline_outlasts_a_pause_that_the_default_beside_it_does_not() {
     for paused in [PROPOSER, ACCEPTOR] {
         let cluster = cluster_on_disks(2, 0).await;
         let deadline = Instant::now() + ms(5_000);
-        let exact = ConditionalPut { deadline, ..increment(&cluster, FALLBACK) };
+        let exact = ConditionalPut { deadline: deadline.into(), ..increment(&cluster, FALLBACK) };
         let node = cluster.node(FALLBACK);
         cluster.freeze(paused);
 
@@ -148,8 +147,11 @@ async fn exact_deadline_outlasts_a_pause_that_the_default_beside_it_does_not() {
             sleep(ms(3_000)).await;
             cluster.heal();
         };
-        let (with_deadline, by_default, ()) =
-            tokio::join!(node.put_if(exact), add(&cluster, FALLBACK, None), resume);
+        let (with_deadline, by_default, ()) = tokio::join!(
+            node.write(Write::Conditional(exact)),
+            add(&cluster, FALLBACK, None),
+            resume
+        );
 
         assert!(with_deadline.is_ok(), "{paused}: {with_deadline:?}");
         assert!(blames(&by_default.unwrap_err(), paused));
@@ -170,7 +172,7 @@ async fn empty_page_waits_for_slow_nodes_but_not_for_silent_ones() {
             partial: false,
             level: Level::Quorum,
         };
-        let deadline = Deadline { at: default_deadline(&cluster, FALLBACK), patience: PATIENCE };
+        let deadline = default_deadline(&cluster, FALLBACK);
         cluster.node(FALLBACK).list(request, deadline).await
     };
 

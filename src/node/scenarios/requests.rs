@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use a3_protocol::peers::patience::PATIENCE;
+use a3_protocol::peers::patience::{PATIENCE, Timeout};
 use a3_types::{
     Addition, Condition, Edit, IdempotencyId, Level, NewContent, NodeNum, ReplyError, Update,
     read_counter,
@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep};
 use super::network::Cluster;
 use crate::kv::import::{self, ImportEntry, ImportLine, LineResult, WriteMode};
 use crate::kv::request::{ConditionalPut, Failure, Put, Receipt, Write};
+use crate::shared::deadline::Deadline;
 
 pub(super) const NODES: [NodeNum; 3] = [NodeNum(1), NodeNum(2), NodeNum(3)];
 /// With two copies, these are the key's proposer, its other home replica, and its fallback.
@@ -41,9 +42,10 @@ pub(super) fn blames(failure: &Failure, node: NodeNum) -> bool {
     failure.failed.iter().any(|(failed, _): &(_, ReplyError)| *failed == node)
 }
 
-/// Returns when the default timeout of the node `at` expires, and its patience begins.
-pub(super) fn default_deadline(cluster: &Cluster, at: NodeNum) -> Instant {
-    Instant::now() + REQUEST_TIMEOUT + cluster.node(at).site_allowance()
+/// Returns the deadline of a request without a timeout of its own at the node `at`.
+pub(super) fn default_deadline(cluster: &Cluster, at: NodeNum) -> Deadline {
+    let timeout = REQUEST_TIMEOUT + cluster.node(at).site_allowance();
+    Timeout { duration: timeout, patience: PATIENCE }.starting_at(Instant::now())
 }
 
 pub(super) async fn put(cluster: &Cluster, at: NodeNum, level: Level) -> Result<Receipt, Failure> {
@@ -53,7 +55,7 @@ pub(super) async fn put(cluster: &Cluster, at: NodeNum, level: Level) -> Result<
         level,
         deadline: default_deadline(cluster, at),
     };
-    cluster.node(at).write_patiently(Write::Plain(put), PATIENCE).await
+    cluster.node(at).write(Write::Plain(put)).await
 }
 
 /// Returns an increment with the default timeout of the node `at`.
@@ -73,7 +75,7 @@ pub(super) async fn add(
     idempotency: Option<IdempotencyId>,
 ) -> Result<Receipt, Failure> {
     let put = ConditionalPut { idempotency, ..increment(cluster, at) };
-    cluster.node(at).write_patiently(Write::Conditional(put), PATIENCE).await
+    cluster.node(at).write(Write::Conditional(put)).await
 }
 
 /// Lets two clients at every node increment the key, and checks that each increment counts once.

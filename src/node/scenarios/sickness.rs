@@ -26,10 +26,10 @@ async fn final_count(cluster: &Cluster) -> Option<i64> {
     let get = Get {
         key: cluster.key.clone(),
         level: Level::Linearizable,
-        deadline: default_deadline(cluster, FALLBACK) + PATIENCE,
+        deadline: default_deadline(cluster, FALLBACK).end().into(),
         purpose: ReadPurpose::Value,
     };
-    let record = cluster.node(FALLBACK).get(get).await.unwrap().record?;
+    let record = cluster.node(FALLBACK).get(get, Instant::now).await.unwrap().record?;
     match record.content {
         Content::Value { bytes, .. } => read_counter(&bytes),
         Content::Tombstone => None,
@@ -57,7 +57,11 @@ async fn retry_during_a_stall_is_never_applied_after_it_was_reported_as_not_appl
     let attempt = async |cluster: &Cluster, at: NodeNum, start_ms: u64, timeout_ms: u64| {
         sleep(ms(start_ms)).await;
         let deadline = Instant::now() + ms(timeout_ms);
-        let put = ConditionalPut { idempotency: Some(REQUEST), deadline, ..increment(cluster, at) };
+        let put = ConditionalPut {
+            idempotency: Some(REQUEST),
+            deadline: deadline.into(),
+            ..increment(cluster, at)
+        };
         let result = cluster.node(at).write(Write::Conditional(put)).await;
         result.is_err_and(|failure| failure.outcome == Some(Outcome::NotApplied))
     };
@@ -100,7 +104,7 @@ async fn abandoned_write_does_not_undo_a_later_delete() {
                 level: Level::Quorum,
                 deadline: default_deadline(&cluster, ACCEPTOR),
             };
-            cluster.node(ACCEPTOR).write_patiently(Write::Plain(delete), PATIENCE).await.unwrap();
+            cluster.node(ACCEPTOR).write(Write::Plain(delete)).await.unwrap();
 
             assert_eq!(final_count(&cluster).await, None, "{copies} copies, at {at}");
             cluster.stop();

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::changes::{ChangesPage, ChangesRequest};
 use super::hashtree::{Digest, Leaf, LeafEntry, LeafSet, SlotSet, Span};
-use super::proposal::{Proposal, Verdict};
+use super::proposal::{Proposal, ProposalTimeout, Verdict};
 use super::purge::{Floor, PurgeReply, PurgeStep};
 use super::register::{Register, ResultId, StoredResult};
 use super::scan::{ScanPage, ScanRequest};
@@ -52,8 +52,7 @@ pub enum PeerRequest {
     /// again. With `wants_steps`, the reply includes the proposer's trace.
     Propose {
         proposal: Box<Proposal>,
-        /// A packed [`ProposalTimeout`](crate::ProposalTimeout).
-        timeout_ms: u64,
+        timeout: ProposalTimeout,
         trace: Option<Arc<Trace>>,
         wants_steps: bool,
         /// Additional writes to the same key, to be decided in order. Releases up to 0.4.0 ignore

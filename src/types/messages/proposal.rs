@@ -34,23 +34,10 @@ impl Proposal {
 }
 
 /// How long a proposer may take, and how much longer it may wait for replicas that are alive.
-///
-/// A forwarded proposal carries both in its `timeout_ms`, because a new field would break the
-/// programs that build that request. Without patience, the packed number is just the timeout.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ProposalTimeout {
     pub timeout_ms: u32,
     pub patience_ms: u32,
-}
-
-impl ProposalTimeout {
-    pub fn pack(self) -> u64 {
-        u64::from(self.patience_ms) << 32 | u64::from(self.timeout_ms)
-    }
-
-    pub fn unpack(packed: u64) -> Self {
-        Self { timeout_ms: packed as u32, patience_ms: (packed >> 32) as u32 }
-    }
 }
 
 /// The result of a proposal.

@@ -141,7 +141,15 @@ async fn read_every_copy(
         let deadline = Instant::now() + Duration::from_secs(1);
         world.trace.log(format_args!("final read of {key:?} at {level}"));
         match node
-            .get(Get { key: key.clone(), level, deadline, purpose: ReadPurpose::CompareCopies })
+            .get(
+                Get {
+                    key: key.clone(),
+                    level,
+                    deadline: deadline.into(),
+                    purpose: ReadPurpose::CompareCopies,
+                },
+                || deadline,
+            )
             .await
         {
             Ok(found) if found.copies.len() >= copies => {

@@ -92,8 +92,12 @@ fn get(
     let key = fields.finish(key)??;
     let conditions = ReadConditions::from_headers(&headers)?;
 
-    let get =
-        Get { key: key.clone(), level, deadline: defaults.deadline, purpose: ReadPurpose::Value };
+    let get = Get {
+        key: key.clone(),
+        level,
+        deadline: defaults.deadline.into(),
+        purpose: ReadPurpose::Value,
+    };
     Ok(ParsedOperation {
         key,
         verb: Verb::Get(Box::new(conditions)),
@@ -207,7 +211,7 @@ fn parse_write(
     let (edit, has_ttl) = edit(&key)?;
     let verb = Verb::Write(WriteKind::from_edit(&edit));
     let request = WriteRequest { key: key.clone(), conditions, method, edit, has_ttl };
-    let write = request.into_write(defaults.ttls, level, defaults.deadline);
+    let write = request.into_write(defaults.ttls, level, defaults.deadline.into());
     Ok(ParsedOperation { key, verb, operation: BatchOperation::Write(write) })
 }
 

@@ -125,15 +125,15 @@ fn step() -> impl Strategy<Value = TraceStep> {
 pub(super) fn exchange() -> impl Strategy<Value = (PeerRequest, PeerReply)> {
     let steps = prop::collection::vec(step(), 0..3);
     let timeout = (0..=PROPOSAL_TIMEOUT_MS_MAX as u32, 0..=4_000_u32).prop_map(
-        |(timeout_ms, patience_ms)| a3_types::ProposalTimeout { timeout_ms, patience_ms }.pack(),
+        |(timeout_ms, patience_ms)| a3_types::ProposalTimeout { timeout_ms, patience_ms },
     );
     (proposal(), timeout, trace(), verdict(), steps).prop_map(
-        |(proposal, timeout_ms, trace, verdict, steps)| {
+        |(proposal, timeout, trace, verdict, steps)| {
             let proposal = Box::new(proposal);
             let wants_steps = !steps.is_empty();
             let request = PeerRequest::Propose {
                 proposal,
-                timeout_ms,
+                timeout,
                 trace,
                 wants_steps,
                 followers: Vec::new(),

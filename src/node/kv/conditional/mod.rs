@@ -44,7 +44,6 @@ use tokio::time::Instant;
 use super::coordinator::Coordinator;
 use super::request::{ConditionalPut, FailedCondition, Failure, FailureKind, Outcome, Receipt};
 use crate::parts::NodeParts;
-use crate::shared::deadline::Deadline;
 use crate::trace;
 use metrics::Metrics;
 use queue::ProposalQueue;
@@ -87,20 +86,16 @@ impl ConditionalWrites {
     }
 
     /// Applies a write if its condition holds, and at most once per `Idempotency-Key`.
-    pub(crate) async fn put_until(
-        self: &Arc<Self>,
-        put: ConditionalPut,
-        deadline: Deadline,
-    ) -> Result<Receipt, Failure> {
+    pub(crate) async fn put_if(self: &Arc<Self>, put: ConditionalPut) -> Result<Receipt, Failure> {
         let is_delete = put.edit.is_delete();
         let started_at = self.coordinator.begin_operation();
 
         let backpressure = &self.coordinator.backpressure;
         let mut permit = None;
         let result = loop {
-            let result = Box::pin(self.submit(put.clone(), deadline)).await;
+            let result = Box::pin(self.submit(put.clone())).await;
             let is_overloaded = result.as_ref().is_err_and(|f| f.is_overloaded(put.edit.size()));
-            if !is_overloaded || !backpressure.wait_to_retry(&mut permit, deadline.at).await {
+            if !is_overloaded || !backpressure.wait_to_retry(&mut permit, put.deadline.at).await {
                 break result;
             }
         };
@@ -109,11 +104,8 @@ impl ConditionalWrites {
         result
     }
 
-    async fn submit(
-        self: &Arc<Self>,
-        put: ConditionalPut,
-        deadline: Deadline,
-    ) -> Result<Receipt, Failure> {
+    async fn submit(self: &Arc<Self>, put: ConditionalPut) -> Result<Receipt, Failure> {
+        let deadline = put.deadline;
         let (verdict, placement) =
             self.route_proposal(self.new_proposal(put), None, deadline).await?;
         self.metrics.record_verdict(&verdict);

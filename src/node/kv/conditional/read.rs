@@ -13,25 +13,21 @@ use tokio::time::Instant;
 
 use super::ConditionalWrites;
 use crate::kv::request::{Failure, FailureKind, Get, ReadResult};
-use crate::shared::deadline::Deadline;
 
 impl ConditionalWrites {
     /// Reads a key at `linearizable`.
-    pub(crate) async fn get_until(
-        self: &Arc<Self>,
-        get: Get,
-        deadline: Deadline,
-    ) -> Result<ReadResult, Failure> {
+    pub(crate) async fn get(self: &Arc<Self>, get: Get) -> Result<ReadResult, Failure> {
         let level = get.level;
         let started_at = self.coordinator.begin_operation();
-        let result = self.read(get, deadline).await;
+        let result = self.read(get).await;
         self.coordinator.record_read(level, started_at, &result);
         result
     }
 
-    async fn read(self: &Arc<Self>, get: Get, deadline: Deadline) -> Result<ReadResult, Failure> {
+    async fn read(self: &Arc<Self>, get: Get) -> Result<ReadResult, Failure> {
         let key = get.key.clone();
-        let found = self.coordinator.read(get, deadline).await?;
+        let deadline = get.deadline;
+        let found = self.coordinator.read(get).await?;
         if !found.record.as_ref().is_some_and(|record| record.version.is_expiry()) {
             return Ok(found);
         }

@@ -101,7 +101,7 @@ impl ConditionalWrites {
         self.metrics.forwarded_proposals.increment(proposals.len() as u64);
         let request = PeerRequest::Propose {
             proposal: Box::new(first.clone()),
-            timeout_ms: proposer_timeout(deadline).pack(),
+            timeout: proposer_timeout(deadline),
             trace: trace::current_trace(),
             wants_steps: false,
             followers: followers.to_vec(),

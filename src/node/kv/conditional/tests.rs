@@ -69,16 +69,14 @@ impl Wiring for Net {
     }
 
     async fn call(&self, _: NodeNum, to: NodeNum, request: PeerRequest, _: Instant) -> CallResult {
-        let PeerRequest::Propose { proposal, timeout_ms, .. } = request else {
+        let PeerRequest::Propose { proposal, timeout, .. } = request else {
             return Err(PeerError::Unreachable);
         };
         self.forwarded.lock().push(to);
         let proposer = Arc::clone(&self.proposers.lock()[&to]);
         match self.mode(to) {
             Mode::Up | Mode::Overloaded => {
-                proposer
-                    .serve_proposal(*proposal, Vec::new(), Duration::from_millis(timeout_ms), None)
-                    .await
+                proposer.serve_proposal(*proposal, Vec::new(), timeout, None).await
             }
             Mode::Down => Err(PeerError::Unreachable),
             Mode::NoProposer => Err(PeerError::Refused("not now".into())),
@@ -165,7 +163,7 @@ impl World {
         Get {
             key: self.key.clone(),
             level: Level::Linearizable,
-            deadline,
+            deadline: deadline.into(),
             purpose: ReadPurpose::Value,
         }
     }
@@ -199,7 +197,9 @@ impl World {
         let key = self.key.clone();
         let edit = Edit::Write(value(text));
         let (_, proposer) = &self.nodes[at - 1];
-        proposer.put(ConditionalPut { key, condition, edit, idempotency, deadline }).await
+        proposer
+            .put_if(ConditionalPut { key, condition, edit, idempotency, deadline: deadline.into() })
+            .await
     }
 
     async fn put(&self, at: usize, condition: Condition, text: &str) -> Result<Receipt, Failure> {
@@ -341,10 +341,10 @@ async fn idempotent_write_skips_a_silent_proposer_and_is_unknown_if_the_next_fai
             condition: absent(),
             edit: Edit::Write(NewContent::value("a")),
             idempotency: Some(IdempotencyId::from_request(b"name", &[])),
-            deadline: Instant::now() + Duration::from_millis(900),
+            deadline: (Instant::now() + Duration::from_millis(900)).into(),
         };
 
-        let failure = world.nodes[1].1.put(put).await.err();
+        let failure = world.nodes[1].1.put_if(put).await.err();
         assert_eq!(failure.map(|failure| failure.outcome.unwrap()), outcome);
     }
 }
@@ -443,8 +443,8 @@ async fn writes_and_reads_wait_for_overloaded_replicas() {
     let get = world.get();
     let read = coordinator.backpressure.read(
         |_| coordinator.get(get.clone()),
-        get.deadline.into(),
-        || get.deadline,
+        get.deadline,
+        || get.deadline.at,
     );
     let recovery = async {
         sleep(Duration::from_millis(250)).await;
@@ -480,17 +480,22 @@ async fn linearizable_put_supersedes_the_newest_copy_of_a_majority() {
     let world = world(3);
     let created = world.put(1, absent(), "a").await.unwrap();
     let deadline = Instant::now() + Duration::from_secs(1);
-    let put =
-        Put { key: world.key.clone(), content: value("b"), level: Level::Linearizable, deadline };
+    let put = Put {
+        key: world.key.clone(),
+        content: value("b"),
+        level: Level::Linearizable,
+        deadline: deadline.into(),
+    };
 
     world.set(3, Mode::Down);
-    let receipt = world.nodes[1].0.put(put.clone()).await.unwrap();
+    let receipt = world.nodes[1].0.put(put.clone(), &mut None).await.unwrap();
     assert!(receipt.version > created.version);
     assert!(receipt.strict);
     assert!(!receipt.created);
 
     world.set(2, Mode::Down);
-    let failure = world.nodes[0].0.put(Put { content: value("c"), ..put }).await.unwrap_err();
+    let failure =
+        world.nodes[0].0.put(Put { content: value("c"), ..put }, &mut None).await.unwrap_err();
     assert_eq!(
         (failure.kind, failure.outcome),
         (FailureKind::Unavailable, Some(Outcome::NotApplied))
@@ -508,13 +513,13 @@ async fn sequences_leave_queue_capacity_for_single_writes() {
         condition: Condition::default(),
         edit: Edit::Write(value("a")),
         idempotency: None,
-        deadline,
+        deadline: deadline.into(),
     };
     let puts = vec![put.clone(); 32];
 
     // Together, these sequences are longer than the queue.
     let sequences = join_all((0..200).map(|_| proposer.put_sequence(&puts, deadline.into())));
-    let (sequences, single) = tokio::join!(sequences, proposer.put(put));
+    let (sequences, single) = tokio::join!(sequences, proposer.put_if(put));
 
     single.unwrap();
     assert_eq!(sequences[0].len(), 32, "an idle proposer takes the whole sequence");

@@ -182,17 +182,16 @@ impl Coordinator {
     pub(crate) async fn import_new(
         self: &Arc<Self>,
         put: Put,
-        deadline: Deadline,
         earlier_attempt: &mut Option<Arc<Mutex<ActiveImport>>>,
     ) -> Result<ImportOutcome, Failure> {
         if let Some(import) = earlier_attempt {
-            return self.import(import, deadline).await;
+            return self.import(import, put.deadline).await;
         }
 
         let key = put.key.clone();
         let mut record = None;
         let is_value = put.content != NewContent::Tombstone;
-        let result = self.put_until(put, deadline, &mut record).await;
+        let result = self.put(put, &mut record).await;
         *earlier_attempt =
             record.map(|record| Arc::new(Mutex::new(ActiveImport::already_sent(key, record))));
 
@@ -315,11 +314,10 @@ impl Coordinator {
         let get = Get {
             key: import.key.clone(),
             level: Level::Quorum,
-            deadline: deadline.at,
+            deadline,
             purpose: ReadPurpose::Value,
         };
-        let ReadResult { record: existing, purged_up_to, strict, .. } =
-            self.read(get, deadline).await?;
+        let ReadResult { record: existing, purged_up_to, strict, .. } = self.read(get).await?;
         import.update_skip_reason(existing.as_ref(), purged_up_to);
 
         if let Some(existing) = &existing

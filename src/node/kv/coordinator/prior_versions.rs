@@ -13,7 +13,6 @@ use a3_types::{Floor, RecordSummary, Topology, Version};
 
 use super::Coordinator;
 use crate::kv::request::{Failure, FailureKind, Put};
-use crate::shared::deadline::Deadline;
 
 /// The state of a key before a write.
 #[derive(Clone, Copy, Debug, Default)]
@@ -42,13 +41,12 @@ impl Coordinator {
         &self,
         mut ring: Arc<Ring>,
         put: &Put,
-        deadline: Deadline,
     ) -> Result<(Arc<Ring>, PriorVersions), Failure> {
         let mut permit = None;
         loop {
-            let end = self.read_versions_once(&ring, put, deadline).await;
+            let end = self.read_versions_once(&ring, put).await;
             if end.as_ref().is_err_and(|failure| failure.is_overloaded(0))
-                && self.backpressure.wait_to_retry(&mut permit, deadline.at).await
+                && self.backpressure.wait_to_retry(&mut permit, put.deadline.at).await
             {
                 continue;
             }
@@ -58,7 +56,7 @@ impl Coordinator {
                 PriorReadOutcome::NewerTopology(topology) => {
                     ring = self
                         .parts
-                        .adopt_topology(topology, put.level, deadline)
+                        .adopt_topology(topology, put.level, put.deadline)
                         .await
                         .map_err(Failure::not_applied)?
                 }
@@ -70,7 +68,6 @@ impl Coordinator {
         &self,
         ring: &Ring,
         put: &Put,
-        deadline: Deadline,
     ) -> Result<PriorReadOutcome, Failure> {
         let placement = ring.placement(ring.token(&put.key).slot());
         let mut replies = Replies::<PriorVersion>::new(Arc::clone(placement));
@@ -78,7 +75,7 @@ impl Coordinator {
         let request =
             ReplicaRequest::Read { key: put.key.clone(), part: ReadPart::Version, hints: false };
         self.trace_majority_round("read", placement, &to);
-        let mut round = self.broadcast(&to, ring.epoch(), &request, deadline);
+        let mut round = self.broadcast(&to, ring.epoch(), &request, put.deadline);
 
         let failure = |replies: &Replies<PriorVersion>, kind| {
             let (acked, failed) = replies.received_and_failed();

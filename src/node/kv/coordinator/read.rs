@@ -46,14 +46,10 @@ enum ReadOutcome {
 
 impl Coordinator {
     /// Reads a key at any level but `linearizable`.
-    pub(crate) async fn get_until(
-        &self,
-        get: Get,
-        deadline: Deadline,
-    ) -> Result<ReadResult, Failure> {
+    pub(crate) async fn get(&self, get: Get) -> Result<ReadResult, Failure> {
         let level = get.level;
         let started_at = self.begin_operation();
-        let result = self.read(get, deadline).await;
+        let result = self.read(get).await;
         self.record_read(level, started_at, &result);
         result
     }
@@ -69,14 +65,14 @@ impl Coordinator {
         self.metrics.record_operation(ClientOperation::Get, level, elapsed, result.is_err());
     }
 
-    /// Like [`Self::get_until`], but accepts any level. If a linearizable read finds that the value
+    /// Like [`Self::get`], but accepts any level. If a linearizable read finds that the value
     /// has expired, the caller must confirm the expiry through Paxos before reporting it to a client.
-    pub(crate) async fn read(&self, get: Get, deadline: Deadline) -> Result<ReadResult, Failure> {
+    pub(crate) async fn read(&self, get: Get) -> Result<ReadResult, Failure> {
         let mut ring = self.parts.ring_for(get.level)?;
         loop {
             // Ask R replicas, and wait until the state machine has an outcome. The loop starts over
             // if the topology changes during the read.
-            let mut read = self.new_read(&get, &ring, deadline);
+            let mut read = self.new_read(&get, &ring);
             let requests = read.machine.start(&self.parts.health.view(), &self.reachability());
 
             match self.drive_read(&mut read, requests).await {
@@ -99,7 +95,7 @@ impl Coordinator {
                     }
                 }
                 ReadOutcome::NewerTopology(topology) => {
-                    ring = self.parts.adopt_topology(topology, get.level, deadline).await?
+                    ring = self.parts.adopt_topology(topology, get.level, get.deadline).await?
                 }
                 ReadOutcome::Finished(_) => {
                     return Err(read_failure(&read, FailureKind::Unavailable));
@@ -109,7 +105,7 @@ impl Coordinator {
         }
     }
 
-    fn new_read(&self, get: &Get, ring: &Ring, deadline: Deadline) -> ActiveRead {
+    fn new_read(&self, get: &Get, ring: &Ring) -> ActiveRead {
         let placement = Arc::clone(ring.placement(ring.token(&get.key).slot()));
         let now = self.parts.clock.median_time().earlier;
         let wants_copies = get.purpose == ReadPurpose::CompareCopies;
@@ -123,7 +119,7 @@ impl Coordinator {
                 .with_cached_record(cached),
             key: get.key.clone(),
             epoch: ring.epoch(),
-            deadline,
+            deadline: get.deadline,
             inbox: ReplyInbox::for_current_request(),
         }
     }

@@ -39,27 +39,22 @@ enum WriteOutcome {
 impl Coordinator {
     /// Writes a value or a tombstone. If the write fails but may have reached a replica, its record
     /// is left in `maybe_stored` so that a retry can reuse the version.
-    pub(crate) async fn put_until(
+    pub(crate) async fn put(
         &self,
         put: Put,
-        deadline: Deadline,
         maybe_stored: &mut Option<Record>,
     ) -> Result<Receipt, Failure> {
         let level = put.level;
         let is_delete = matches!(put.content, NewContent::Tombstone);
 
         let started_at = self.begin_operation();
-        let result = self.write(put, deadline, maybe_stored).await;
+        let result = self.write(put, maybe_stored).await;
         self.record_write(is_delete, level, started_at, &result);
         result
     }
 
-    async fn write(
-        &self,
-        put: Put,
-        deadline: Deadline,
-        maybe_stored: &mut Option<Record>,
-    ) -> Result<Receipt, Failure> {
+    async fn write(&self, put: Put, maybe_stored: &mut Option<Record>) -> Result<Receipt, Failure> {
+        let deadline = put.deadline;
         let not_applied = |kind| Failure::unsent(kind, put.level).not_applied();
         let mut ring = self.parts.ring_for(put.level).map_err(Failure::not_applied)?;
 
@@ -69,7 +64,7 @@ impl Coordinator {
         let mut prior = PriorVersions::default();
         if put.level == Level::Linearizable {
             // Boxed to keep the future small for writes at other levels.
-            (ring, prior) = Box::pin(self.read_prior_versions(ring, &put, deadline)).await?;
+            (ring, prior) = Box::pin(self.read_prior_versions(ring, &put)).await?;
         }
         let version = self
             .parts

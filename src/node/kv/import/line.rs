@@ -112,8 +112,8 @@ impl Node {
             LineWrite::NewVersion(content, earlier_attempt) => {
                 let key = line.key.clone();
                 let content = content.clone();
-                let put = Put { key, content, level, deadline: deadline.at };
-                self.coordinator.import_new(put, deadline, earlier_attempt).await?
+                let put = Put { key, content, level, deadline };
+                self.coordinator.import_new(put, earlier_attempt).await?
             }
             LineWrite::IfAbsent(content, idempotency) => {
                 let write = self.import_if_absent(
@@ -173,9 +173,9 @@ impl Node {
         let condition = Condition { if_none_match: Some(EntityTags::Any), ..Condition::default() };
         let edit = Edit::Write(content);
         let idempotency = Some(idempotency);
-        let put = ConditionalPut { key, condition, edit, idempotency, deadline: deadline.at };
+        let put = ConditionalPut { key, condition, edit, idempotency, deadline };
 
-        match self.write_patiently(Write::Conditional(put), deadline.patience).await {
+        match self.write(Write::Conditional(put)).await {
             Ok(_) => Ok(LineResult::Stored),
             Err(failure) if failure.kind == FailureKind::ConditionFailed => {
                 Ok(LineResult::Older(Some(SkipReason::ValueChanged)))

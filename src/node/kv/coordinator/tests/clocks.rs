@@ -166,8 +166,8 @@ async fn wrong_clock_does_not_shorten_a_ttl_after_a_late_promise() {
         condition: Condition { if_none_match: Some(EntityTags::Any), ..Condition::default() },
         edit: Edit::Write(content),
         idempotency: None,
-        deadline: Instant::now() + Duration::from_secs(1),
+        deadline: (Instant::now() + Duration::from_secs(1)).into(),
     };
 
-    assert_eq!(conditional.put(lock).await.unwrap().expires_at_ms, Some(NOW_MS + 60_000));
+    assert_eq!(conditional.put_if(lock).await.unwrap().expires_at_ms, Some(NOW_MS + 60_000));
 }

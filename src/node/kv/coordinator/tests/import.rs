@@ -79,7 +79,10 @@ async fn older_import_does_not_restore_a_deleted_key() {
     let deadline = Instant::now() + Duration::from_secs(1);
     world
         .coordinator
-        .put(Put { key: key.clone(), content, level: Level::Quorum, deadline })
+        .put(
+            Put { key: key.clone(), content, level: Level::Quorum, deadline: deadline.into() },
+            &mut None,
+        )
         .await
         .unwrap();
 
@@ -405,7 +408,12 @@ async fn all_attempts_of_a_new_write_have_one_version() {
     let mut sent = None;
     let put = || {
         let deadline = Instant::now() + Duration::from_secs(1);
-        Put { key: key.clone(), content: NewContent::value("line"), level: Level::Quorum, deadline }
+        Put {
+            key: key.clone(),
+            content: NewContent::value("line"),
+            level: Level::Quorum,
+            deadline: deadline.into(),
+        }
     };
     let set_others = |mode: Mode| {
         world.net.set(2, mode.clone());
@@ -413,30 +421,23 @@ async fn all_attempts_of_a_new_write_have_one_version() {
     };
 
     set_others(Mode::Down);
-    assert!(world.coordinator.import_new(put(), put().deadline.into(), &mut sent).await.is_err());
+    assert!(world.coordinator.import_new(put(), &mut sent).await.is_err());
     assert!(sent.is_none(), "nothing was stored");
 
     set_others(Mode::Silent);
-    let failure =
-        world.coordinator.import_new(put(), put().deadline.into(), &mut sent).await.unwrap_err();
+    let failure = world.coordinator.import_new(put(), &mut sent).await.unwrap_err();
     assert_eq!(failure.outcome, Some(Outcome::Unknown));
     let first = world.record_on(1, &key).unwrap();
 
     set_others(Mode::Up);
-    assert_eq!(
-        world.coordinator.import_new(put(), put().deadline.into(), &mut sent).await.unwrap(),
-        STORED
-    );
+    assert_eq!(world.coordinator.import_new(put(), &mut sent).await.unwrap(), STORED);
     assert_eq!(
         [1, 2, 3].map(|node| world.record_on(node, &key)),
         [(); 3].map(|()| Some(first.clone()))
     );
 
     world.put(&key, "newer", Level::Quorum).await.unwrap();
-    assert_eq!(
-        world.coordinator.import_new(put(), put().deadline.into(), &mut sent).await.unwrap(),
-        OLDER
-    );
+    assert_eq!(world.coordinator.import_new(put(), &mut sent).await.unwrap(), OLDER);
     assert_eq!(world.get(&key, Level::Quorum).await.unwrap(), Some("newer".into()));
 }
 

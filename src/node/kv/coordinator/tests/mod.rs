@@ -169,14 +169,21 @@ impl World {
     ) -> Result<crate::kv::request::Receipt, Failure> {
         let content = NewContent::value(value);
         let deadline = Instant::now() + Duration::from_secs(1);
-        self.coordinator.put(Put { key: key.clone(), content, level, deadline }).await
+        self.coordinator
+            .put(Put { key: key.clone(), content, level, deadline: deadline.into() }, &mut None)
+            .await
     }
 
     async fn get(&self, key: &Key, level: Level) -> Result<Option<Bytes>, Failure> {
         let deadline = Instant::now() + Duration::from_secs(1);
         let found = self
             .coordinator
-            .get(Get { key: key.clone(), level, deadline, purpose: ReadPurpose::Value })
+            .get(Get {
+                key: key.clone(),
+                level,
+                deadline: deadline.into(),
+                purpose: ReadPurpose::Value,
+            })
             .await?;
         Ok(found.record.and_then(|r| {
             if let Content::Value { bytes, .. } = r.content { Some(bytes) } else { None }
@@ -341,14 +348,19 @@ async fn quorum_read_stores_an_expiry_and_read_at_one_does_not() {
     let content =
         NewContent::Value { bytes: "v".into(), content_type: None, ttl: Ttl::from_ms(1_000) };
     let deadline = Instant::now() + Duration::from_secs(1);
-    let put = Put { key: key.clone(), content, level: Level::Quorum, deadline };
-    let version = w.coordinator.put(put).await.unwrap().version;
+    let put = Put { key: key.clone(), content, level: Level::Quorum, deadline: deadline.into() };
+    let version = w.coordinator.put(put, &mut None).await.unwrap().version;
 
     let read = async |level| {
         let deadline = Instant::now() + Duration::from_secs(1);
         let found = w
             .coordinator
-            .get(Get { key: key.clone(), level, deadline, purpose: ReadPurpose::Value })
+            .get(Get {
+                key: key.clone(),
+                level,
+                deadline: deadline.into(),
+                purpose: ReadPurpose::Value,
+            })
             .await
             .unwrap();
         (found.live, found.record.map(|r| r.version))
@@ -452,8 +464,13 @@ async fn write_times_out_if_the_clock_reservation_stalls() {
     let coordinator = Coordinator::new(&NodeParts { clock: stalled, ..original.parts.clone() });
 
     let deadline = Instant::now() + Duration::from_secs(1);
-    let put = Put { key, content: NewContent::Tombstone, level: Level::Quorum, deadline };
-    let failure = tokio::time::timeout(Duration::from_secs(2), coordinator.put(put))
+    let put = Put {
+        key,
+        content: NewContent::Tombstone,
+        level: Level::Quorum,
+        deadline: deadline.into(),
+    };
+    let failure = tokio::time::timeout(Duration::from_secs(2), coordinator.put(put, &mut None))
         .await
         .unwrap()
         .unwrap_err();
@@ -540,8 +557,8 @@ async fn write_adopts_a_newer_topology_and_is_sent_again() {
 
     let content = NewContent::value("v");
     let deadline = Instant::now() + Duration::from_secs(1);
-    let put = Put { key: key.clone(), content, level: Level::Quorum, deadline };
-    let receipt = coordinator.put(put).await.unwrap();
+    let put = Put { key: key.clone(), content, level: Level::Quorum, deadline: deadline.into() };
+    let receipt = coordinator.put(put, &mut None).await.unwrap();
 
     assert_eq!(receipt.acked.len(), 2);
     assert_eq!(original.parts.routing.epoch(), Epoch(2));

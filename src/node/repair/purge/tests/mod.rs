@@ -85,11 +85,8 @@ impl Wiring for Wire {
             PeerRequest::FetchRange(exchange) => {
                 driver.anti_entropy.handle_fetch_range(exchange).await
             }
-            PeerRequest::Propose { proposal, timeout_ms, .. } => {
-                driver
-                    .conditional_writes
-                    .serve_proposal(*proposal, Vec::new(), Duration::from_millis(timeout_ms), None)
-                    .await
+            PeerRequest::Propose { proposal, timeout, .. } => {
+                driver.conditional_writes.serve_proposal(*proposal, Vec::new(), timeout, None).await
             }
             _ => Err(PeerError::Unreachable),
         }

@@ -89,8 +89,14 @@ impl Cluster {
     async fn put(&self, condition: Condition, text: &str) -> Result<Receipt, Failure> {
         let edit = Edit::Write(NewContent::value(text.to_owned()));
         let deadline = Instant::now() + STEP_TIMEOUT;
-        let put = ConditionalPut { key: key("k"), condition, edit, idempotency: None, deadline };
-        self.driver(ONE).conditional_writes.put(put).await
+        let put = ConditionalPut {
+            key: key("k"),
+            condition,
+            edit,
+            idempotency: None,
+            deadline: deadline.into(),
+        };
+        self.driver(ONE).conditional_writes.put_if(put).await
     }
 
     /// Makes two attempts: one learns that the last floor is complete, and one raises the next.
@@ -315,9 +321,9 @@ async fn tombstone_accepted_after_its_purge_blocks_no_floor() {
         condition: if_match(Version::default()),
         edit: Edit::Write(NewContent::value("x")),
         idempotency: Some(IdempotencyId { key: 1, request: 1 }),
-        deadline: Instant::now() + STEP_TIMEOUT,
+        deadline: (Instant::now() + STEP_TIMEOUT).into(),
     };
-    let result = cluster.driver(ONE).conditional_writes.put(put).await;
+    let result = cluster.driver(ONE).conditional_writes.put_if(put).await;
     assert_eq!(result.unwrap_err().kind, FailureKind::ConditionFailed);
 
     cluster.cut(&[]);
