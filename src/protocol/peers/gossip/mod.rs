@@ -23,6 +23,7 @@
 //!   message to a suspect that has just refuted the suspicion, causing a needless renewal.
 //! - Every suspicion is resolved. `foca` sets a timer only on the node whose probe failed. If that
 //!   node stops before the suspect has received the suspicion, the others would keep it forever.
+//!   So would a node that was cut off while the suspicion or its refutation spread.
 //! - Any other information about a member is fetched on demand, and packets carry only its version.
 //!   That version is not part of the identity, or `foca` would mistake every update for a restart.
 //!
@@ -63,9 +64,11 @@ const DOWN_MEMBER_RETENTION: Duration = Duration::from_secs(24 * 3600);
 /// After a failed probe, the probing node waits this many intervals before declaring the suspect
 /// down.
 const SUSPICION_INTERVALS: u32 = 3;
-/// A node that learns of a suspicion declares the suspect down after this many probe intervals, in
-/// case the node that raised the suspicion has stopped.
-const SUSPICION_INTERVALS_MAX: u32 = 2 * SUSPICION_INTERVALS;
+/// A node that has held a suspicion for this many intervals spreads it again. By then, the node that
+/// raised it should have declared the suspect down.
+const SUSPICION_REPEAT_INTERVALS: u32 = SUSPICION_INTERVALS + 1;
+/// A suspect has this many intervals to refute a repeated suspicion.
+const LAST_CHANCE_INTERVALS: u32 = 2;
 
 /// A timer for the driver to set. It never needs canceling, because a stale timer has no effect.
 #[derive(Clone, Debug)]
@@ -74,6 +77,7 @@ pub struct Timer(GossipTimerKind);
 #[derive(Clone, Debug)]
 enum GossipTimerKind {
     Foca(foca::Timer<GossipId>),
+    RepeatSuspicion(Member<GossipId>),
     SuspicionDeadline(Member<GossipId>),
 }
 
@@ -165,8 +169,26 @@ impl Membership {
                 out.has_notifications = true;
                 foca.handle_timer(timer, out)
             }),
+            GossipTimerKind::RepeatSuspicion(suspect) => self.repeat_suspicion(&suspect),
             GossipTimerKind::SuspicionDeadline(suspect) => self.on_suspicion_deadline(&suspect),
         }
+    }
+
+    /// Gives the suspect a last chance, which reaches it through the others if our own link to it is
+    /// broken. Only a higher incarnation number makes the suspicion news again.
+    fn repeat_suspicion(&mut self, suspect: &Member<GossipId>) -> Effects {
+        if !self.suspects.contains(suspect) {
+            return Effects::default();
+        }
+
+        let incarnation = suspect.incarnation().saturating_add(1);
+        let repeated = Member::new(suspect.id().clone(), incarnation, State::Suspect);
+        let mut effects =
+            self.step(|foca, out| foca.apply_many([repeated.clone()].into_iter(), true, out));
+
+        let deadline = Timer(GossipTimerKind::SuspicionDeadline(repeated));
+        effects.timers.push((self.interval * LAST_CHANCE_INTERVALS, deadline));
+        effects
     }
 
     fn on_suspicion_deadline(&mut self, suspect: &Member<GossipId>) -> Effects {
@@ -174,12 +196,11 @@ impl Membership {
             return Effects::default();
         }
 
-        // Declare the suspect down on this node only, because we may simply have missed the message
-        // in which it proved that it is alive. If so, announcing ourselves to the suspect prompts
-        // it to rejoin under a new identity.
+        // If the suspect is alive after all, it rejoins under a new identity once it hears the
+        // verdict, either from the others or in our announcement.
         self.step(|foca, out| {
             let down = Member::down(suspect.id().clone());
-            foca.apply_many([down].into_iter(), false, &mut *out)?;
+            foca.apply_many([down].into_iter(), true, &mut *out)?;
             foca.announce(suspect.id().clone(), out)
         })
     }
@@ -258,8 +279,8 @@ impl Membership {
         // Set our own timer for each new suspect, in case the node that first suspected it stops
         // before declaring it down.
         for suspect in self.suspects.iter().filter(|suspect| !earlier_suspects.contains(suspect)) {
-            let timer = Timer(GossipTimerKind::SuspicionDeadline(suspect.clone()));
-            effects.timers.push((self.interval * SUSPICION_INTERVALS_MAX, timer));
+            let timer = Timer(GossipTimerKind::RepeatSuspicion(suspect.clone()));
+            effects.timers.push((self.interval * SUSPICION_REPEAT_INTERVALS, timer));
         }
     }
 }

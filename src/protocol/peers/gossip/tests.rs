@@ -168,11 +168,40 @@ fn state_of_third(machine: &Membership) -> State {
 #[test]
 fn suspicion_is_resolved_even_if_its_accuser_has_stopped() {
     let (mut b, mut c, timers) = after_the_accuser_stopped(false);
-    let packets = timers.into_iter().flat_map(|timer| b.on_timer(timer).packets).collect();
+    let timers: Vec<_> = timers.into_iter().flat_map(|timer| b.on_timer(timer).timers).collect();
+    let packets = timers.into_iter().flat_map(|(_, timer)| b.on_timer(timer).packets).collect();
     assert_eq!(state_of_third(&b), State::Down);
 
     deliver_all(&mut [&mut b, &mut c], packets);
     assert_eq!(state_of_third(&b), State::Alive);
+}
+
+/// Member 1 suspects member 3 without having told anyone, and can only reach member 2.
+#[test]
+fn stale_suspicion_is_refuted_through_a_third_member() {
+    let mut a = machine(1);
+    let mut b = machine(2);
+    let mut c = machine(3);
+    for address in ["n2:50050", "n3:50050"] {
+        let packets = a.announce(address).packets;
+        deliver_all(&mut [&mut a, &mut b, &mut c], packets);
+    }
+    let suspect = Member::new(id(3, 1), 0, State::Suspect);
+    let timers = a.step(|foca, out| foca.apply_many([suspect].into_iter(), false, out)).timers;
+    let gossip = |machine: &mut Membership| machine.step(|foca, out| foca.gossip(out)).packets;
+
+    let deadlines: Vec<_> =
+        timers.into_iter().flat_map(|(_, timer)| a.on_timer(timer).timers).collect();
+    deliver_all(&mut [&mut b], gossip(&mut a));
+    assert_eq!(state_of_third(&b), State::Suspect, "the others hear of no verdict");
+
+    deliver_all(&mut [&mut c], gossip(&mut b));
+    deliver_all(&mut [&mut b], gossip(&mut c));
+    deliver_all(&mut [&mut a], gossip(&mut b));
+    for (_, timer) in deadlines {
+        a.on_timer(timer);
+    }
+    assert_eq!(state_of_third(&a), State::Alive);
 }
 
 #[test]
