@@ -46,8 +46,20 @@ const VACUUM_BYTES_MAX: u64 = 16 * 1024 * 1024;
 /// How many times a backup tries to complete a checkpoint. Each attempt may wait for readers.
 const SNAPSHOT_ATTEMPTS: usize = 50;
 
+/// What is known about the database file since the writer last asked.
+#[derive(Default)]
+enum FileState {
+    #[default]
+    BehindLog,
+    /// A checkpoint has run, but commits may have followed it.
+    Checkpointed,
+    /// The store was opened without a log.
+    Complete,
+}
+
 #[derive(Default)]
 struct CheckpointSignal {
+    file_state: FileState,
     is_due: bool,
     has_new_commits: bool,
     /// The bytes of the log that the last checkpoint could not copy. They do not count toward the
@@ -73,9 +85,15 @@ pub(crate) struct Checkpointer {
 }
 
 impl Checkpointer {
-    pub(crate) fn new(status: Arc<StoreStatus>, counters: Arc<Counters>, disk: Disk) -> Self {
+    pub(crate) fn new(
+        status: Arc<StoreStatus>,
+        counters: Arc<Counters>,
+        disk: Disk,
+        has_new_log: bool,
+    ) -> Self {
+        let file_state = if has_new_log { FileState::Complete } else { FileState::BehindLog };
         let checkpointer = Self {
-            signal: Mutex::default(),
+            signal: Mutex::new(CheckpointSignal { file_state, ..CheckpointSignal::default() }),
             wakeup: Condvar::new(),
             log_restarted: Condvar::new(),
             status,
@@ -84,6 +102,18 @@ impl Checkpointer {
         };
         checkpointer.publish_sizes();
         checkpointer
+    }
+
+    /// Whether the database file durably contains all of the writer's commits, so that its next one
+    /// may begin a new log. The writer asks before each commit.
+    pub(crate) fn is_log_finished(&self, conn: &Connection) -> bool {
+        let file_state = std::mem::take(&mut self.signal.lock().file_state);
+        match file_state {
+            FileState::BehindLog => false,
+            FileState::Checkpointed => checkpoint(conn, &CheckpointMode::Noop)
+                .is_ok_and(|(is_blocked, log)| !is_blocked && log.uncopied_bytes() == 0),
+            FileState::Complete => true,
+        }
     }
 
     /// Wakes the checkpointer if the log has grown enough for a checkpoint. If the log has reached
@@ -200,7 +230,10 @@ impl Checkpointer {
 
     fn step(&self, conn: &Connection, is_too_long: bool) {
         let Some((_, log)) = self.try_checkpoint(conn, &CheckpointMode::Passive) else { return };
-        self.signal.lock().uncopied_bytes = log.uncopied_bytes();
+        let mut signal = self.signal.lock();
+        signal.uncopied_bytes = log.uncopied_bytes();
+        signal.file_state = FileState::Checkpointed;
+        drop(signal);
 
         if is_too_long {
             self.between_commits(conn, || self.truncate_log(conn));
@@ -233,6 +266,7 @@ impl Checkpointer {
 
         let mut signal = self.signal.lock();
         signal.log_restarts += 1;
+        signal.file_state = FileState::Checkpointed;
         signal.is_wal_pinned = false;
         signal.uncopied_bytes = 0;
         self.log_restarted.notify_one();

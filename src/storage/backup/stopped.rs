@@ -5,17 +5,14 @@
 
 use std::fs::{File, TryLockError};
 use std::io;
-use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 use a3_types::{Key, Record, Slot};
-use rusqlite::{Connection, OpenFlags, Params, Row};
+use rusqlite::{Connection, Params, Row};
 
 use super::in_place::JOURNAL_MODE_HEADER_RANGE;
 use crate::database::connection;
-use crate::database::migrations::MigrationError;
-use crate::database::schema::SCHEMA_VERSION;
 use crate::startup::data_dir::{DATABASE_FILE, LOCK_FILE};
 use crate::startup::page_check;
 use crate::tables::row::{self, LoadedRow, RECORD_COLUMN_COUNT};
@@ -60,7 +57,8 @@ impl StoppedDatabase {
 
         let mut log = path.clone().into_os_string();
         log.push("-wal");
-        let conn = connect(&path, Path::new(&log).try_exists()?).map_err(io::Error::other)?;
+        let conn = connection::open_untouched(&path, Path::new(&log).try_exists()?)
+            .map_err(io::Error::other)?;
         let damage =
             page_check::check_integrity(&conn).unwrap_or_else(|error| Some(error.to_string()));
         Ok(Self { conn, damage, _lock: lock })
@@ -115,28 +113,4 @@ fn read_verified(row: &Row<'_>) -> Option<(Key, Record)> {
     let key = Key::new(row::bytes_of(row.get_ref(RECORD_COLUMN_COUNT).ok()?)?.to_vec()).ok()?;
     let record = LoadedRow::from_row(row, &key).ok()?.intact_row?.record;
     Some((key, record))
-}
-
-/// Opens the database without creating any files.
-///
-/// Normally, even a read-only connection creates the `-wal` and `-shm` files. The `immutable`
-/// option prevents that, but it would ignore an existing write-ahead log. If there is a log, we use
-/// exclusive locking mode instead, which needs no `-shm` file. On a read-only connection, that mode
-/// only works with file locking disabled (`unix-none`).
-fn connect(path: &Path, has_log: bool) -> Result<Connection, MigrationError> {
-    let escaped: Vec<_> = path.as_os_str().as_bytes().iter().map(|b| format!("%{b:02x}")).collect();
-    let mode = if has_log { "vfs=unix-none" } else { "immutable=1" };
-    let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_URI;
-    let conn = Connection::open_with_flags(format!("file:{}?{mode}", escaped.concat()), flags)?;
-
-    connection::keep_log_on_close(&conn);
-    conn.pragma_update(None, "locking_mode", "EXCLUSIVE")?;
-    conn.pragma_update(None, "trusted_schema", false)?;
-    // This lets SQLite read even a truncated file.
-    conn.pragma_update(None, "writable_schema", true)?;
-
-    match conn.pragma_query_value(None, "user_version", |row| row.get(0))? {
-        found if found > SCHEMA_VERSION => Err(MigrationError::NewerSchema { found }),
-        _ => Ok(conn),
-    }
 }

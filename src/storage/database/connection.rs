@@ -1,5 +1,6 @@
 //! Opens database connections, with the settings for each role.
 
+use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 use std::time::Duration;
 
@@ -8,6 +9,7 @@ use rusqlite::{Connection, OpenFlags};
 
 use super::files::is_non_empty;
 use super::migrations::{self, MigrationError};
+use super::schema::SCHEMA_VERSION;
 
 /// Which failures an acknowledged write survives.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -103,6 +105,30 @@ pub(crate) fn open(path: &Path, role: Role) -> Result<Connection, MigrationError
         Role::UnmappedReader => {}
     }
     Ok(conn)
+}
+
+/// Opens the database without creating or changing any file.
+///
+/// Normally, even a read-only connection creates the `-wal` and `-shm` files. The `immutable`
+/// option prevents that, but it would ignore an existing write-ahead log. To read the log, we use
+/// exclusive locking mode instead, which needs no `-shm` file. On a read-only connection, that mode
+/// only works with file locking disabled (`unix-none`).
+pub(crate) fn open_untouched(path: &Path, reads_log: bool) -> Result<Connection, MigrationError> {
+    let escaped: Vec<_> = path.as_os_str().as_bytes().iter().map(|b| format!("%{b:02x}")).collect();
+    let mode = if reads_log { "vfs=unix-none" } else { "immutable=1" };
+    let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_URI;
+    let conn = Connection::open_with_flags(format!("file:{}?{mode}", escaped.concat()), flags)?;
+
+    keep_log_on_close(&conn);
+    conn.pragma_update(None, "locking_mode", "EXCLUSIVE")?;
+    conn.pragma_update(None, "trusted_schema", false)?;
+    // This lets SQLite read even a truncated file.
+    conn.pragma_update(None, "writable_schema", true)?;
+
+    match conn.pragma_query_value(None, "user_version", |row| row.get(0))? {
+        found if found > SCHEMA_VERSION => Err(MigrationError::NewerSchema { found }),
+        _ => Ok(conn),
+    }
 }
 
 /// Makes the connection read through a memory map. A page that the disk cannot read then kills the

@@ -7,6 +7,7 @@
 //! | a database without an identity | the start fails | `data_dir/mod.rs` |
 //! | a log that `sqlite3` has merged | the instance continues | `data_dir/log_link.rs` |
 //! | a lost database or log | the database is *unusable* | `data_dir/problem.rs` |
+//! | an older database beside a log | the database is *unusable* | `data_dir/problem.rs` |
 //! | a damaged page or schema | the database is *unusable* | `page_check.rs` |
 //! | a lost log, and `accept-loss` | the instance continues | `data_dir/mod.rs` |
 //! | unusable, no other members | the start fails | `data_dir/succession.rs` |
@@ -72,6 +73,8 @@ pub(crate) struct CheckOutcome {
     pub(crate) pages_checked: bool,
     /// How to open read connections. Memory mapping is disabled if the file has an unreadable page.
     pub(crate) reader_role: Role,
+    /// Whether there was no log, so that the database file contains every commit.
+    pub(crate) has_new_log: bool,
 }
 
 /// Opens the database, or a scratch one if it is unusable. Records on disk that the directory is in
@@ -108,7 +111,7 @@ pub(crate) fn open(
     }
 
     let io_error = |source| OpenError::Io { path: options.data_dir.clone(), source };
-    if !dir.has_valid_log() {
+    if checks.has_new_log {
         start_log(&engine.conn, &dir.database_path(), options.durability)
             .map_err(|e| OpenError::sqlite(&dir.database_path(), &e))?;
     }
@@ -217,7 +220,11 @@ fn open_checked(
     match page_check::check_contents(&engine.conn, check_pages) {
         Ok(None) => {
             let are_checked = check_pages || !replaceable || bytes == 0;
-            Ok((engine, CheckOutcome { pages_checked: are_checked, reader_role: reader }))
+            let has_new_log = !dir.has_valid_log();
+            Ok((
+                engine,
+                CheckOutcome { pages_checked: are_checked, reader_role: reader, has_new_log },
+            ))
         }
         Ok(Some(reason)) => Err(damaged(reason)),
         Err(error) => Err(OpenError::sqlite(&path, &error)),

@@ -133,7 +133,8 @@ impl SqliteStore {
 
         let disk = Disk::new(database.clone(), dir.wal_path(), options.wal_bytes_max);
         disk.measure(&engine.conn, &status);
-        let checkpointer = Checkpointer::new(status.clone(), counters.clone(), disk);
+        let checkpointer =
+            Checkpointer::new(status.clone(), counters.clone(), disk, pages.has_new_log);
 
         let io_error = |source| OpenError::Io { path: database.clone(), source };
         let (pool, pool_thread) =

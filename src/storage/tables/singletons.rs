@@ -92,9 +92,13 @@ pub(crate) fn shrink_clock_reservation(conn: &Connection, last: Hlc) -> rusqlite
 
 /// Returns the counter that lets peers detect a disk rollback (`protocol::repair::rollback`).
 pub(crate) fn load_disk_mark(conn: &Connection) -> Result<u64, StoreError> {
-    let Some(body) = load(conn, DISK_MARK_KEY)? else { return Ok(0) };
+    Ok(find_disk_mark(conn)?.unwrap_or(0))
+}
+
+pub(crate) fn find_disk_mark(conn: &Connection) -> Result<Option<u64>, StoreError> {
+    let Some(body) = load(conn, DISK_MARK_KEY)? else { return Ok(None) };
     body.try_into()
-        .map(u64::from_be_bytes)
+        .map(|bytes| Some(u64::from_be_bytes(bytes)))
         .map_err(|_| StoreError::Damaged("the stored rollback counter has the wrong length".into()))
 }
 

@@ -316,6 +316,7 @@ fn store_accepts_no_writes_after_a_failed_commit() {
         status.clone(),
         engine.counters.clone(),
         disk_space::Disk::new(database, wal, 1 << 28),
+        false,
     ));
 
     let queue = Arc::new(WriteQueue::new(usize::MAX));

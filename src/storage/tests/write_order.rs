@@ -40,7 +40,8 @@ fn run_writer(dir: &Path, queue: Arc<WriteQueue>) {
     let engine = engine(dir);
     let status = Arc::new(StoreStatus::new(Arc::new(SystemClock), 0));
     let disk = disk_space::Disk::new(dir.join("a3.db"), dir.join("a3.db-wal"), 1 << 28);
-    let checkpointer = Arc::new(Checkpointer::new(status.clone(), engine.counters.clone(), disk));
+    let checkpointer =
+        Arc::new(Checkpointer::new(status.clone(), engine.counters.clone(), disk, false));
     let watermarks = PrefixRules::default();
     WriterThread { engine, queue, value_pool: ValuePool::new(0), status, checkpointer, watermarks }
         .run();

@@ -104,6 +104,27 @@ fn log_is_not_applied_to_older_files() {
 }
 
 #[test]
+fn log_is_not_applied_to_an_older_database_file() {
+    let live = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let copy = |name: &str| fs::copy(live.path().join(name), dir.path().join(name)).unwrap();
+    let original = member(live.path());
+    copy("a3.db");
+
+    // This write is in neither the older file nor the last log.
+    let store = open(live.path());
+    call(&*store, write("k1", 2, value(1)));
+    store.close();
+    let store = open(live.path());
+    call(&*store, write("k2", 2, value(2)));
+    copy("identity");
+    copy("a3.db-wal");
+
+    assert_eq!(find_problem(dir.path()).unwrap(), Some(DatabaseProblem::OlderThanLog));
+    assert_replaced(dir.path(), &original, "an older a3.db");
+}
+
+#[test]
 fn merged_log_is_not_lost_if_a_view_is_added_later() {
     let dir = tempfile::tempdir().unwrap();
     let original = crash_before_checkpoint(dir.path());
