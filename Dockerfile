@@ -1,8 +1,8 @@
 # An a3.store node. The first stage builds the binary, and the second contains only the result.
 #   docker build -t a3-store .
-#   docker run -p 8001:8001 -v a3:/var/lib/a3 a3-store
-# By default the node forms a cluster of one. REST listens on all of the container's addresses, and
-# the mesh only on loopback. See compose.yaml for a three-node cluster.
+#   docker run -p 127.0.0.1:8001:8001 -e HTTP_OPEN=true -v a3:/var/lib/a3 a3-store
+# By default the node forms a cluster of one. REST listens on all of the container's addresses, which
+# needs HTTP_OPEN or a CA, and the mesh only on loopback. See compose.yaml for a three-node cluster.
 
 FROM rust:1-bookworm AS build
 WORKDIR /src

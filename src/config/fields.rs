@@ -43,6 +43,8 @@ pub struct Config {
     pub cluster_ca: Option<PathBuf>,
     /// Whether the mesh may run without TLS on a non-loopback address.
     pub mesh_insecure: bool,
+    /// Whether REST may listen on a non-loopback address without `cluster_ca`.
+    pub http_open: bool,
     /// Whether clients may connect without TLS or a token even though `cluster_ca` is set.
     pub http_insecure: bool,
     /// The operator's HTTPS certificate. Requires both `tls_key` and `cluster_ca`.
@@ -164,6 +166,7 @@ impl SettingReader<'_> {
             advertise,
             cluster_ca: self.text(&table::CLUSTER_CA).map(PathBuf::from),
             mesh_insecure: self.boolean(&table::MESH_INSECURE),
+            http_open: self.boolean(&table::HTTP_OPEN),
             http_insecure: self.boolean(&table::HTTP_INSECURE),
             tls_cert: self.text(&table::TLS_CERT).map(PathBuf::from),
             tls_key: self.text(&table::TLS_KEY).map(PathBuf::from),

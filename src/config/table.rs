@@ -208,8 +208,12 @@ settings! {
          join, and remote clients must use HTTPS.";
 
     MESH_INSECURE: SettingKind::Switch, SettingDefault::Text("false"),
-        "Allows the mesh to run without TLS on a non-loopback address. If CLUSTER_CA is set, this \
-         setting also admits nodes that do not have the CA yet.";
+        "Allows the mesh to run without TLS on a non-loopback address, and implies HTTP_OPEN. If \
+         CLUSTER_CA is set, this setting also admits nodes that do not have the CA yet.";
+
+    HTTP_OPEN: SettingKind::Switch, SettingDefault::Text("false"),
+        "Allows the REST API to listen on a non-loopback address without a CA, so that anyone who \
+         reaches its port can read and write all data. It has no effect if CLUSTER_CA is set.";
 
     HTTP_INSECURE: SettingKind::Switch, SettingDefault::Text("false"),
         "Allows REST requests without TLS or an access token even when CLUSTER_CA is set.";

@@ -264,11 +264,24 @@ fn own_certificate_needs_its_key_and_a_ca() {
 }
 
 #[test]
+fn rest_off_loopback_needs_a_ca_or_consent() {
+    let anywhere = ("HTTP_BIND_ADDR", "0.0.0.0");
+    let open = ("HTTP_OPEN", "true");
+    let warnings = |settings: &[(&str, &str)]| load(&environment(settings)).unwrap().warnings;
+
+    assert!(load_error(&environment(&[anywhere])).contains("HTTP_OPEN=true"));
+    assert!(warnings(&[anywhere, open])[0].contains("0.0.0.0:8001 requires no access token"));
+    assert_eq!(warnings(&[anywhere, ("MESH_INSECURE", "true")]).len(), 1);
+    assert_eq!(warnings(&[anywhere, open, ("CLUSTER_CA", "cluster.pem")]), [""; 0]);
+}
+
+#[test]
 fn rest_may_listen_beyond_loopback_without_the_mesh() {
-    let config = load(&environment(&[("HTTP_BIND_ADDR", "0.0.0.0")])).unwrap();
+    let config =
+        load(&environment(&[("HTTP_BIND_ADDR", "0.0.0.0"), ("HTTP_OPEN", "true")])).unwrap();
     let listens = [config.http_listen(), config.mesh_listen()].map(|at| at.to_string());
     assert_eq!(listens, ["0.0.0.0:8001", "127.0.0.1:50051"]);
-    assert_eq!((config.http_address(), config.warnings.len()), ("127.0.0.1:8001".into(), 0));
+    assert_eq!(config.http_address(), "127.0.0.1:8001");
 
     let config = load(&environment(&[("BIND_ADDR", "::1")])).unwrap();
     assert_eq!(config.http_listen().to_string(), "[::1]:8001");

@@ -65,13 +65,29 @@ fn check_conflicts(config: &Config, problems: &mut Vec<String>) {
     }
 
     check_reachability(config, problems);
+    check_exposure(config, problems);
+}
 
-    if !config.bind.is_loopback() && !config.mesh_insecure && config.cluster_ca.is_none() {
+/// Reports a port that would give other hosts all data, unless the user has allowed that.
+fn check_exposure(config: &Config, problems: &mut Vec<String>) {
+    if config.cluster_ca.is_some() || config.mesh_insecure {
+        return;
+    }
+
+    if !config.bind.is_loopback() {
         problems.push(format!(
             "BIND_ADDR is {} and the mesh has no TLS: create a CA with `a3 ca new`, copy it to \
              every node and set CLUSTER_CA; set MESH_INSECURE=true only if the mesh port is on a \
              trusted network",
             config.bind
+        ));
+    } else if !config.http_bind.is_loopback() && !config.http_open {
+        problems.push(format!(
+            "HTTP_BIND_ADDR is {}, so any host that reaches the REST API could read and write all \
+             data: create a CA with `a3 ca new` and set CLUSTER_CA; set HTTP_OPEN=true only if no \
+             one else can reach the port, as with `docker run -p 127.0.0.1:{port}:{port}`",
+            config.http_bind,
+            port = config.http_port
         ));
     }
 }
@@ -144,9 +160,13 @@ fn warnings(raw: &RawConfig, config: &Config) -> Vec<String> {
         };
         warnings.push(format!("the mesh on {} {exposure}: {risk}", config.mesh_listen()));
     }
-    if config.http_insecure && config.cluster_ca.is_some() && !config.http_bind.is_loopback() {
-        let exposure = "the REST API requires no access token, because HTTP_INSECURE is true";
-        warnings.push(format!("{exposure}: {risk}"));
+    if !config.http_bind.is_loopback() {
+        let exposure = format!("the REST API on {} requires no access token", config.http_listen());
+        if config.cluster_ca.is_none() {
+            warnings.push(format!("{exposure}: {risk}"));
+        } else if config.http_insecure {
+            warnings.push(format!("{exposure}, because HTTP_INSECURE is true: {risk}"));
+        }
     }
 
     let safe_grace =

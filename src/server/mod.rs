@@ -49,7 +49,7 @@ use a3_storage::SqliteStore;
 use tokio::net::TcpListener;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
-use crate::config::Config;
+use crate::config::{Config, is_loopback};
 use crate::system::{
     StopSignals, SystemEntropy, Tasks, notify_service_manager, raise_open_file_limit,
 };
@@ -323,15 +323,21 @@ fn log_ready(config: &Config, node: &Node) {
         ""
     };
 
+    // The advertised address stands for a wildcard, unless it would hide that the port is open.
+    let address = if config.http_bind.is_unspecified() && !is_loopback(&config.advertise) {
+        config.http_address()
+    } else {
+        config.http_listen().to_string()
+    };
+
     tracing::info!(
         node = %config.node,
         cluster = %cluster.cluster_id,
         epoch = %cluster.epoch,
         members = cluster.members.len(),
         copies = cluster.rf,
-        "ready at {}://{}{note}",
+        "ready at {}://{address}{note}",
         if config.cluster_ca.is_some() { "https" } else { "http" },
-        config.http_address(),
     );
 
     if cluster.members.len() == 1 {

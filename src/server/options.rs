@@ -130,7 +130,7 @@ mod tests {
     fn published_rest_port_is_restricted_to_known_names() {
         let hosts = |settings: &[(&str, &str)]| {
             let owned = |(name, text): &(&str, &str)| ((*name).to_owned(), (*text).to_owned());
-            let environment = settings.iter().map(owned).collect();
+            let environment = settings.iter().chain(&[("HTTP_OPEN", "true")]).map(owned).collect();
             let sources = ConfigSources { environment, ..ConfigSources::default() };
             http_hosts(&validate(&RawConfig::gather(&sources).unwrap()).unwrap())
         };

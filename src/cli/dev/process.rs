@@ -31,6 +31,7 @@ const EXCLUDED_SETTINGS: &[&str] = &[
     "ADVERTISE_ADDR",
     "CLUSTER_CA",
     "MESH_INSECURE",
+    "HTTP_OPEN",
     "HTTP_INSECURE",
     "TLS_CERT",
     "TLS_KEY",

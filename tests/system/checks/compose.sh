@@ -119,7 +119,13 @@ PY
 # Prints a part of the JSON at a URL. The part is a Python expression, in which `it` is the document.
 part() { ask GET "$1" | python3 -c 'import json, sys; print(eval(sys.argv[1], {"it": json.load(sys.stdin)}))' "$2"; }
 
-say "Running the image standalone with no settings"
+say "The image without settings refuses to serve"
+code=0
+timeout 60 docker run --rm a3-store >"$work/refused.log" 2>&1 || code=$?
+[ "$code" = 78 ] || fail "it exits with code $code"
+grep -q HTTP_OPEN "$work/refused.log" || fail "the error does not name HTTP_OPEN"
+
+say "Running the image standalone"
 ! docker volume inspect a3 >/dev/null 2>&1 || fail "the volume a3 exists, and the example would use it"
 type_example "docker run" >"$work/alone.log" 2>&1 &
 runs_alone() { alone=$(docker ps -q --filter volume=a3) && [ -n "$alone" ]; }

@@ -73,7 +73,7 @@ def behind_nginx() -> Iterator[tuple[Network, Cluster]]:
     nginx.install()
     for package in ("openssl", "strace"):
         debian(package, package)
-    settings = {"HTTP_BIND_ADDR": "0.0.0.0", "PREFIX_BYTES_MAX": "large=8MiB"}
+    settings = {"HTTP_BIND_ADDR": "0.0.0.0", "HTTP_OPEN": "true", "PREFIX_BYTES_MAX": "large=8MiB"}
     with Network() as network, contextlib.closing(Cluster(rf=3, **settings)) as cluster:
         for node in cluster.nodes:
             node.http = 8000 + node.num
