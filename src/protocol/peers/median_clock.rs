@@ -10,6 +10,7 @@
 //!   passed yet.
 //! - **The median** of the known clocks shows whether a wall clock is off.
 //! - **A time is confirmed** when the clocks of more than half of the members have reached it.
+//! - **A clock is fast** if it is certainly ahead of the clocks of more than half of the members.
 //!
 //! A value thus never expires early while more than half of the members have correct clocks. This
 //! holds even if some members are down, because an unknown clock never counts as having passed a
@@ -39,6 +40,8 @@ const SAMPLE_ROUND_TRIP_MS_MAX: u64 = 1_000;
 /// The minimum time between two samples of a peer's clock. Every reply carries a clock reading, and
 /// recording all of them would be wasteful.
 const SAMPLE_INTERVAL_MS: u64 = 100;
+/// Two clocks that are equal can seem this far apart, because all readings are whole milliseconds.
+const ROUNDING_MS: i64 = 2;
 /// Clock readings are capped at about the year 6400, so that a bogus one cannot cause an overflow.
 pub const WALL_MS_CEILING: u64 = 1 << 47;
 
@@ -84,7 +87,15 @@ impl Median {
 struct ClockSample {
     /// The node's wall clock minus this node's monotonic time.
     offset_ms: i64,
+    /// The true offset is at most this, because a reading is no older than its request.
+    offset_ms_max: i64,
     sampled_at_ms: u64,
+}
+
+impl ClockSample {
+    fn is_valid(&self, now_ms: u64) -> bool {
+        now_ms <= self.sampled_at_ms + SAMPLE_TTL_MS
+    }
 }
 
 /// Recent samples of the peers' clocks. All `now_ms` arguments must come from one monotonic clock.
@@ -93,7 +104,11 @@ pub struct MedianClock {
     /// All members, this node included. Without a topology there are none, and only this node's own
     /// clock counts.
     members: BTreeSet<NodeNum>,
+    /// The last sample of each peer, even if it has expired.
     samples: BTreeMap<NodeNum, ClockSample>,
+    /// The sample that more than half of the members' clocks are not ahead of, without counting
+    /// this node's.
+    majority_sample: Option<ClockSample>,
     /// A sorted cache of the members' offsets, which is valid until the oldest sample expires.
     offsets_ms: Vec<i64>,
     cache_valid_until_ms: u64,
@@ -109,7 +124,7 @@ impl MedianClock {
     /// Records another node's wall clock from a reply that took `took_ms`. The reading is ignored
     /// if the reply was too slow or the node was sampled recently.
     pub fn record_sample(&mut self, node: NodeNum, wall_ms: u64, took_ms: u64, now_ms: u64) {
-        let previous = self.samples.get(&node).copied();
+        let previous = self.valid_sample(node, now_ms);
         if took_ms >= SAMPLE_ROUND_TRIP_MS_MAX
             || previous.is_some_and(|sample| now_ms < sample.sampled_at_ms + SAMPLE_INTERVAL_MS)
         {
@@ -119,13 +134,20 @@ impl MedianClock {
         // The peer's clock has advanced by up to `took_ms` since it was read. Keep the previous
         // offset if it is still plausible, because it may have come from a faster reply.
         let min_offset_ms = clock_offset_ms(wall_ms, now_ms);
-        let possible = min_offset_ms..=min_offset_ms + took_ms as i64;
-        let offset_ms = previous
-            .map(|sample| sample.offset_ms)
-            .filter(|known| possible.contains(known))
-            .unwrap_or(min_offset_ms);
+        let max_offset_ms = min_offset_ms + took_ms as i64;
+        let mut sample = ClockSample {
+            offset_ms: min_offset_ms,
+            offset_ms_max: max_offset_ms + ROUNDING_MS,
+            sampled_at_ms: now_ms,
+        };
+        if let Some(known) = previous
+            && (min_offset_ms..=max_offset_ms).contains(&known.offset_ms)
+        {
+            sample.offset_ms = known.offset_ms;
+            sample.offset_ms_max = sample.offset_ms_max.min(known.offset_ms_max);
+        }
 
-        self.samples.insert(node, ClockSample { offset_ms, sampled_at_ms: now_ms });
+        self.samples.insert(node, sample);
         self.rebuild_cache(now_ms);
     }
 
@@ -146,9 +168,23 @@ impl MedianClock {
     }
 
     /// Returns how far `wall_ms` is ahead of a node's clock, or `None` if that clock is unknown.
-    pub fn skew_from_node_ms(&mut self, node: NodeNum, wall_ms: u64, now_ms: u64) -> Option<i64> {
-        self.refresh(now_ms);
-        self.samples.get(&node).map(|sample| clock_offset_ms(wall_ms, now_ms) - sample.offset_ms)
+    pub fn skew_from_node_ms(&self, node: NodeNum, wall_ms: u64, now_ms: u64) -> Option<i64> {
+        let sample = self.valid_sample(node, now_ms)?;
+        Some(clock_offset_ms(wall_ms, now_ms) - sample.offset_ms)
+    }
+
+    /// Returns how far `wall_ms` is ahead of a majority of the members' clocks, or zero if it may
+    /// not be. Expired samples count too, so that a node that is cut off still knows its lead.
+    pub fn lead_ms(&self, wall_ms: u64, now_ms: u64) -> u64 {
+        let own = clock_offset_ms(wall_ms, now_ms);
+        match self.majority_sample {
+            Some(sample) if own > sample.offset_ms_max => own.abs_diff(sample.offset_ms),
+            _ => 0,
+        }
+    }
+
+    fn valid_sample(&self, node: NodeNum, now_ms: u64) -> Option<ClockSample> {
+        self.samples.get(&node).copied().filter(|sample| sample.is_valid(now_ms))
     }
 
     /// Returns the members to ask for their clocks, since gossip may be too slow to keep the
@@ -222,15 +258,15 @@ impl MedianClock {
     }
 
     fn rebuild_cache(&mut self, now_ms: u64) {
-        self.samples.retain(|_, sample| now_ms <= sample.sampled_at_ms + SAMPLE_TTL_MS);
+        let member_samples = self.members.iter().filter_map(|node| self.samples.get(node));
+        let mut samples: Vec<ClockSample> = member_samples.copied().collect();
+        samples.sort_unstable_by_key(|sample| sample.offset_ms);
+        self.majority_sample = samples.get(self.members.len() / 2).copied();
 
-        self.offsets_ms.clear();
-        let member_samples = self.samples.iter().filter(|(node, _)| self.members.contains(node));
-        self.offsets_ms.extend(member_samples.map(|(_, sample)| sample.offset_ms));
-        self.offsets_ms.sort_unstable();
-        self.cache_valid_until_ms = self
-            .samples
-            .values()
+        samples.retain(|sample| sample.is_valid(now_ms));
+        self.offsets_ms = samples.iter().map(|sample| sample.offset_ms).collect();
+        self.cache_valid_until_ms = samples
+            .iter()
             .map(|sample| sample.sampled_at_ms + SAMPLE_TTL_MS)
             .min()
             .unwrap_or(u64::MAX);
@@ -278,6 +314,39 @@ mod tests {
         let time = clock_with(members, others).time(WALL.saturating_add_signed(own), 5_000);
         [time.earlier, time.later]
             .map(|time| (time > Hlc::ZERO).then(|| clock_offset_ms(time.ms(), WALL)))
+    }
+
+    #[test]
+    fn clock_leads_only_if_a_majority_of_the_members_is_behind_it() {
+        for (members, others, expected) in [
+            (3, &[-3_000, -3_010][..], 3_000),
+            (3, &[-3_000, 0], 0),
+            (3, &[-3_000], 0),
+            (2, &[-3_000], 0),
+            (5, &[-3_000, -2_000, -1_000, 0], 1_000),
+            (5, &[-3_000, -2_000, 0, 0], 0),
+        ] {
+            assert_eq!(clock_with(members, others).lead_ms(WALL, 5_000), expected, "{others:?}");
+        }
+    }
+
+    #[test]
+    fn slow_replies_do_not_make_a_correct_clock_lead() {
+        let mut clock = clock(3);
+        for node in [2, 3] {
+            clock.record_sample(NodeNum(node), WALL - 150, 300, 5_000);
+        }
+
+        assert_eq!(clock.lead_ms(WALL, 5_000), 0);
+    }
+
+    #[test]
+    fn lead_is_remembered_after_the_samples_have_expired() {
+        let mut clock = clock_with(3, &[-3_000, -3_000]);
+        let elapsed_ms = 2 * SAMPLE_TTL_MS;
+
+        assert!(!clock.can_measure_skew(5_000 + elapsed_ms));
+        assert_eq!(clock.lead_ms(WALL + elapsed_ms, 5_000 + elapsed_ms), 3_000);
     }
 
     #[test]
