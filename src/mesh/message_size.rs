@@ -221,7 +221,7 @@ mod tests {
             let size = proposal_size(&proposal, trace.as_deref());
             let request = PeerRequest::Propose {
                 proposal: Box::new(proposal),
-                timeout: a3_types::ProposalTimeout { timeout_ms: u32::MAX, patience_ms: u32::MAX },
+                timeout: a3_types::ProposalTimeout { timeout_ms: u32::MAX, patience_ms: u32::MAX, client_wait_ms: Some(u32::MAX) },
                 trace,
                 wants_steps: true,
                 followers: Vec::new(),

@@ -407,12 +407,11 @@ impl PeerHandler for Node {
                 }
                 PeerRequest::Propose { proposal, timeout, trace, wants_steps, followers } => {
                     self.check_joined(Level::Linearizable).map_err(to_peer_error)?;
-                    let late_since = self.conditional.check_proposal_age(&from, timeout)?;
+                    let timing = self.conditional.forwarded_timing(&from, timeout)?;
 
                     let span = trace::span(trace.as_deref());
                     let trace = trace::child_of(&span, trace);
-                    let reply =
-                        self.conditional.serve_proposal(*proposal, followers, timeout, late_since);
+                    let reply = self.conditional.serve_proposal(*proposal, followers, timing);
                     let recorder = wants_steps.then(|| trace::Recorder::new(self.parts.me));
                     trace::with_recorder(trace, recorder, reply).instrument(span).await
                 }

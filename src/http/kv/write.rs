@@ -22,7 +22,7 @@ use super::timeout::{Scope, default_timeout};
 use super::write_kind::WriteKind;
 use crate::http::problem::Problem;
 use crate::http::request::conditions::{WriteConditions, prefers_representation};
-use crate::http::request::deadline::{abandon_after, attempt_deadline};
+use crate::http::request::deadline::attempt_deadline;
 use crate::http::request::shares::Requester;
 use crate::http::response::budget::ResponseMemory;
 use crate::http::response::wait::Wait;
@@ -59,23 +59,19 @@ impl WriteRequest<'_> {
         let mut write = self.into_write(&api.default_ttls, level, permit.deadline);
         // Only a plain write stops at the client's deadline. A conditional write is abandoned then,
         // but may still finish, because a retry can reuse its result.
-        if let Write::Plain(put) = &mut write {
-            permit.deadline = permit.deadline.cut_at(client_deadline);
-            put.deadline = permit.deadline;
+        match &mut write {
+            Write::Plain(put) => {
+                permit.deadline = permit.deadline.cut_at(client_deadline);
+                put.deadline = permit.deadline;
+            }
+            Write::Conditional(put) => put.deadline.client_leaves_at = Some(client_deadline),
         }
         let timeout = permit.timeout();
-        let outlasts_client = client_deadline < permit.deadline.end();
 
         // Pin the future here, so that `Permit::run` holds a reference to it instead of a large
         // copy.
         let execution = pin!(execute_write(api, write));
-        let result = if outlasts_client {
-            Box::pin(abandon_after(client_deadline, permit.run(execution))).await?
-        } else {
-            permit.run(execution).await
-        };
-
-        match result {
+        match permit.run(execution).await {
             Ok(receipt) => Ok(response::receipt_response(
                 kind.status(&receipt),
                 &key,

@@ -9,9 +9,8 @@
 use std::time::Duration;
 
 use a3_node::Node;
-use a3_node::kv::request::Outcome;
 use axum::http::{HeaderMap, HeaderName};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 
 use crate::http::problem::{Code, Problem};
 
@@ -20,10 +19,6 @@ pub(in crate::http) static A3_TIME: HeaderName = HeaderName::from_static("a3-tim
 /// The header that gives the earliest time at which a write may arrive. The node uses it to detect
 /// a client whose clock is ahead, because such a client's deadlines would expire too late.
 static A3_NOT_BEFORE: HeaderName = HeaderName::from_static("a3-not-before");
-
-/// How long after its deadline a write is abandoned. A client that got a response just before it
-/// meant to retry would see an error instead.
-const ABANDON_DELAY: Duration = Duration::from_millis(200);
 
 /// Returns the earlier of the node's deadline and the client's `A3-Deadline`.
 ///
@@ -55,21 +50,6 @@ pub(in crate::http) fn attempt_deadline(
     }
 
     Ok(now + Duration::from_millis(deadline_ms - now_ms).min(node_deadline - now))
-}
-
-/// Drops a write shortly after the client's deadline, just as if its connection had closed. A proxy
-/// may keep that connection open long after the client has left.
-///
-/// # Errors
-/// Fails with an unknown outcome if the write has not finished by then.
-pub(in crate::http) async fn abandon_after<T>(
-    client_deadline: Instant,
-    write: impl Future<Output = T>,
-) -> Result<T, Problem> {
-    timeout_at(client_deadline + ABANDON_DELAY, write).await.map_err(|_| {
-        let detail = "the request's A3-Deadline passed before the write was decided";
-        Problem::new(Code::TimedOut, detail).with_outcome(Outcome::Unknown)
-    })
 }
 
 fn parse_time_header(headers: &HeaderMap, name: &HeaderName) -> Result<Option<u64>, Problem> {

@@ -36,7 +36,7 @@ impl CallMessage for proto::ProposeRequest {
             }
         };
 
-        let ProposalTimeout { timeout_ms, patience_ms } = timeout;
+        let ProposalTimeout { timeout_ms, patience_ms, client_wait_ms } = timeout;
         Ok(Self {
             header: None,
             key: key.into_wire(),
@@ -46,6 +46,7 @@ impl CallMessage for proto::ProposeRequest {
             idempotency: idempotency.into_wire(),
             timeout_ms: timeout_ms.into(),
             patience_ms,
+            client_wait_ms,
             ttl_ms: ttl.map_or(0, Ttl::ms),
             trace: trace.as_deref().map(replica::write_trace),
             wants_steps,
@@ -58,8 +59,11 @@ impl CallMessage for proto::ProposeRequest {
         if self.timeout_ms.max(self.patience_ms.into()) > PROPOSAL_TIMEOUT_MS_MAX {
             return Err("the timeout is too long".into());
         }
-        let timeout =
-            ProposalTimeout { timeout_ms: self.timeout_ms as u32, patience_ms: self.patience_ms };
+        let timeout = ProposalTimeout {
+            timeout_ms: self.timeout_ms as u32,
+            patience_ms: self.patience_ms,
+            client_wait_ms: self.client_wait_ms,
+        };
 
         let condition: Option<Condition> = read("condition", self.condition)?;
         let proposal = Proposal {

@@ -6,6 +6,7 @@
 
 mod distance;
 mod failover;
+mod late_writes;
 mod network;
 mod outages;
 mod patience;

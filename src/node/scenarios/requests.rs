@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use a3_protocol::peers::patience::{PATIENCE, Timeout};
 use a3_types::{
-    Addition, Condition, Edit, IdempotencyId, Level, NewContent, NodeNum, ReplyError, Update,
-    read_counter,
+    Addition, Condition, Content, Edit, IdempotencyId, Level, NewContent, NodeNum, ReplyError,
+    Update, read_counter,
 };
 use futures_util::future::join_all;
 use futures_util::stream;
@@ -14,7 +14,9 @@ use tokio::time::{Instant, sleep};
 
 use super::network::Cluster;
 use crate::kv::import::{self, ImportEntry, ImportLine, LineResult, WriteMode};
-use crate::kv::request::{ConditionalPut, Failure, Put, Receipt, Write};
+use crate::kv::request::{
+    ConditionalPut, Failure, Get, Put, ReadPurpose, ReadResult, Receipt, Write,
+};
 use crate::shared::deadline::Deadline;
 
 pub(super) const NODES: [NodeNum; 3] = [NodeNum(1), NodeNum(2), NodeNum(3)];
@@ -56,6 +58,27 @@ pub(super) async fn put(cluster: &Cluster, at: NodeNum, level: Level) -> Result<
         deadline: default_deadline(cluster, at),
     };
     cluster.node(at).write(Write::Plain(put)).await
+}
+
+pub(super) async fn read(cluster: &Cluster, level: Level) -> ReadResult {
+    let deadline = default_deadline(cluster, FALLBACK).end();
+    let get = Get {
+        key: cluster.key.clone(),
+        level,
+        deadline: deadline.into(),
+        purpose: ReadPurpose::Value,
+    };
+    cluster.node(FALLBACK).get(get, || deadline).await.unwrap()
+}
+
+/// Returns the key's counter once all writes have ended, or `None` if it has no value.
+pub(super) async fn final_count(cluster: &Cluster) -> Option<i64> {
+    sleep(2 * PATIENCE).await;
+
+    match read(cluster, Level::Linearizable).await.record?.content {
+        Content::Value { bytes, .. } => read_counter(&bytes),
+        Content::Tombstone => None,
+    }
 }
 
 /// Returns an increment with the default timeout of the node `at`.

@@ -2,39 +2,19 @@
 
 use std::time::Duration;
 
-use a3_protocol::peers::patience::PATIENCE;
-use a3_types::{
-    Content, IdempotencyId, Level, NewContent, NodeNum, Refusal, ReplyError, read_counter,
-};
+use a3_types::{IdempotencyId, Level, NewContent, NodeNum, Refusal, ReplyError};
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::network::Cluster;
 use super::requests::{
     ACCEPTOR, FALLBACK, NODES, PROPOSER, REQUEST_TIMEOUT, add, assert_all_increments_count,
-    cluster_on_disks, default_deadline, increment, ms,
+    cluster_on_disks, default_deadline, final_count, increment, ms,
 };
-use crate::kv::request::{ConditionalPut, Get, Outcome, Put, ReadPurpose, Write};
+use crate::kv::request::{ConditionalPut, Outcome, Put, Write};
 
 const STALL: Duration = Duration::from_millis(1_800);
 const REQUEST: IdempotencyId = IdempotencyId { key: 1, request: 1 };
-
-/// Returns the key's counter once all writes have ended, or `None` if it has no value.
-async fn final_count(cluster: &Cluster) -> Option<i64> {
-    sleep(2 * PATIENCE).await;
-
-    let get = Get {
-        key: cluster.key.clone(),
-        level: Level::Linearizable,
-        deadline: default_deadline(cluster, FALLBACK).end().into(),
-        purpose: ReadPurpose::Value,
-    };
-    let record = cluster.node(FALLBACK).get(get, Instant::now).await.unwrap().record?;
-    match record.content {
-        Content::Value { bytes, .. } => read_counter(&bytes),
-        Content::Tombstone => None,
-    }
-}
 
 #[tokio::test(start_paused = true)]
 async fn one_stall_fails_no_increment() {

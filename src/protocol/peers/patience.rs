@@ -38,7 +38,7 @@ impl From<Duration> for Timeout {
 }
 
 impl From<ProposalTimeout> for Timeout {
-    fn from(ProposalTimeout { timeout_ms, patience_ms }: ProposalTimeout) -> Self {
+    fn from(ProposalTimeout { timeout_ms, patience_ms, .. }: ProposalTimeout) -> Self {
         Self {
             duration: Duration::from_millis(timeout_ms.into()),
             patience: Duration::from_millis(patience_ms.into()),
@@ -48,7 +48,7 @@ impl From<ProposalTimeout> for Timeout {
 
 impl Timeout {
     pub fn starting_at<T: Add<Duration, Output = T>>(self, start: T) -> Deadline<T> {
-        Deadline { at: start + self.duration, patience: self.patience }
+        Deadline { at: start + self.duration, patience: self.patience, client_leaves_at: None }
     }
 }
 
@@ -59,11 +59,14 @@ pub struct Deadline<T> {
     /// When the timeout expires, and patience begins.
     pub at: T,
     pub patience: Duration,
+    /// When the client stops waiting at the latest, if known. A conditional write goes on after that,
+    /// because a retry can reuse its result.
+    pub client_leaves_at: Option<T>,
 }
 
 impl<T> From<T> for Deadline<T> {
     fn from(at: T) -> Self {
-        Self { at, patience: Duration::ZERO }
+        Self { at, patience: Duration::ZERO, client_leaves_at: None }
     }
 }
 
@@ -78,6 +81,11 @@ impl<T: Copy + Ord + Add<Duration, Output = T> + Sub<Output = Duration>> Deadlin
         now >= self.end() || (now >= self.at && is_hopeless())
     }
 
+    /// Whether the client is known to have stopped waiting by `now`.
+    pub fn has_client_left(self, now: T) -> bool {
+        self.client_leaves_at.is_some_and(|leaves_at| now >= leaves_at)
+    }
+
     /// Shortens the deadline so that it ends by `limit`.
     pub fn cut_at(self, limit: T) -> Self {
         Self::between(self.at.min(limit), self.end().min(limit))
@@ -89,7 +97,7 @@ impl<T: Copy + Ord + Add<Duration, Output = T> + Sub<Output = Duration>> Deadlin
     }
 
     fn between(at: T, end: T) -> Self {
-        Self { at, patience: end - at }
+        Self { patience: end - at, ..at.into() }
     }
 }
 
@@ -168,7 +176,7 @@ mod tests {
     }
 
     fn deadline(at_ms: u64, patience_ms: u64) -> Deadline<Duration> {
-        Deadline { at: ms(at_ms), patience: ms(patience_ms) }
+        Deadline { patience: ms(patience_ms), ..ms(at_ms).into() }
     }
 
     #[test]

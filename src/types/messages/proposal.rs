@@ -38,6 +38,8 @@ impl Proposal {
 pub struct ProposalTimeout {
     pub timeout_ms: u32,
     pub patience_ms: u32,
+    /// How long the client still waits at most, if known.
+    pub client_wait_ms: Option<u32>,
 }
 
 /// The result of a proposal.

@@ -5,11 +5,11 @@ import signal
 import socket
 import struct
 import time
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from typing import Any
 
 import pytest
-from cluster import Answer, Cluster, Node, check, healthy, path_of, wait_until
+from cluster import Answer, Cluster, Node, check, healthy, note, path_of, wait_until
 from dev_cluster import dev_cluster
 
 KEYS = [f"key-{number}" for number in range(36)]
@@ -50,27 +50,29 @@ def test_paused_proposer(create: Any, value_bytes: int) -> None:
         check(failures, f"{failures} creates failed")
 
 
-def test_proxy_keeps_the_connection() -> None:
-    """A create passes its A3-Deadline on a stalled disk while its connection stays open. A later delete holds."""
-    with dev_cluster("--rf=3", binary=None) as cluster, ThreadPoolExecutor(len(KEYS)) as pool:
-        def create(key: str) -> Answer:
-            deadline = str(int(time.time() * 1000) + 300)
-            return cluster.ask("n1", "PUT", path_of(key, timeout="10s"), "x", {**CREATE, "A3-Deadline": deadline})
+@pytest.mark.parametrize("fault", ["freeze", "pause", "cut"])
+def test_client_leaves_first(fault: str) -> None:
+    """Creates pass their A3-Deadline long before their timeout, and a proxy keeps their connections. Later deletes hold."""
+    with dev_cluster("--rf=3", binary=None) as cluster, ThreadPoolExecutor(2 * len(KEYS)) as pool:
+        def create(key: str, deadline: float) -> Answer:
+            headers = {**CREATE, "A3-Deadline": str(int(deadline * 1000))}
+            value = "x" * (100_000 if KEYS.index(key) % 2 else 10)
+            return cluster.ask("n1", "PUT", path_of(key, timeout="30s"), value, headers)
 
         def is_healthy() -> bool:
             return all(cluster.ask(node, "GET", "/cluster/health").json()["status"] == "healthy" for node in ("n1", "n2", "n3"))
 
         wait_until("the cluster is healthy", is_healthy, PATIENCE)
-        for node in ("n2", "n3"):
-            cluster.dev("freeze", node)
-        answers = list(pool.map(create, KEYS))
-        check(not any(answer.ok for answer in answers), "every create fails")
-        ended = [answer for answer in answers if answer.status == 504 and b"A3-Deadline" in answer.body]
-        check({answer.outcome for answer in ended} == {"unknown"}, f"{len(ended)} end at their deadline, with an unknown outcome")
+        cluster.dev(*{"freeze": ["freeze", "n3"], "pause": ["pause", "n3"], "cut": ["cut", "3", "1,2"]}[fault])
+        deadline = time.time() + 0.5
+        creates = [pool.submit(create, key, deadline) for key in KEYS]
+        wait_until("the deadline has passed", lambda: time.time() > deadline, PATIENCE)
 
-        deletes = [pool.submit(cluster.ask, "n1", "DELETE", path_of(key, consistency="one")) for key in KEYS]
+        deletes = [pool.submit(cluster.ask, "n2", "DELETE", path_of(key)) for key in KEYS]
         check(all(delete.result().ok for delete in deletes), "the deletes are acknowledged")
+        note(f"{sum(not create.done() for create in creates)} creates are still waiting")
         cluster.dev("heal")
+        wait(creates)
 
         wait_until("the cluster is healthy", is_healthy, PATIENCE)
         returned = [key for key in KEYS if cluster.ask("n1", "GET", path_of(key, consistency="all")).status != 404]

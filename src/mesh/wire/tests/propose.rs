@@ -124,9 +124,12 @@ fn step() -> impl Strategy<Value = TraceStep> {
 
 pub(super) fn exchange() -> impl Strategy<Value = (PeerRequest, PeerReply)> {
     let steps = prop::collection::vec(step(), 0..3);
-    let timeout = (0..=PROPOSAL_TIMEOUT_MS_MAX as u32, 0..=4_000_u32).prop_map(
-        |(timeout_ms, patience_ms)| a3_types::ProposalTimeout { timeout_ms, patience_ms },
-    );
+    let timeout = (0..=PROPOSAL_TIMEOUT_MS_MAX as u32, 0..=4_000_u32, any::<Option<u32>>())
+        .prop_map(|(timeout_ms, patience_ms, client_wait_ms)| a3_types::ProposalTimeout {
+            timeout_ms,
+            patience_ms,
+            client_wait_ms,
+        });
     (proposal(), timeout, trace(), verdict(), steps).prop_map(
         |(proposal, timeout, trace, verdict, steps)| {
             let proposal = Box::new(proposal);
@@ -157,6 +160,7 @@ fn valid() -> proto::ProposeRequest {
         idempotency: None,
         timeout_ms: PROPOSAL_TIMEOUT_MS_MAX,
         patience_ms: 0,
+        client_wait_ms: None,
         ttl_ms: TTL_MS_MAX,
         trace: None,
         wants_steps: false,

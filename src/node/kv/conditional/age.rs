@@ -1,27 +1,50 @@
-//! Judges a forwarded proposal by the time that it has spent on its way.
+//! Works out when an operation was sent, and from when its client may be gone.
 //!
-//! A proposal may wait in a socket while this node is paused or cut off. Its sender gives up
-//! meanwhile, but the cancellation arrives behind the proposal, and so may come too late.
+//! A cancellation cannot be relied on to say so. A proposal may wait in a socket while this node is
+//! paused or cut off, and its cancellation arrives behind it. A proxy may also keep a connection open
+//! after its client has left.
 
 use std::time::Duration;
 
 use a3_ports::{Header, PeerError};
 use a3_protocol::peers::patience::{SILENCE_MIN, Timeout};
 use a3_types::{Hlc, ProposalTimeout};
+use tokio::time::Instant;
 
 use super::ConditionalWrites;
+use crate::shared::deadline::Deadline;
+
+/// The times that a proposer knows about an operation.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Timing {
+    /// The hybrid time of the operation's coordinator, at a moment when the client still waited.
+    pub(crate) sent_at: Hlc,
+    pub(crate) deadline: Deadline,
+}
+
+impl Timing {
+    /// Whether the client may have left by `now`, even if no cancellation has arrived.
+    pub(super) fn is_late(self, now: Instant) -> bool {
+        now >= self.deadline.at || self.deadline.has_client_left(now)
+    }
+}
 
 impl ConditionalWrites {
-    /// Returns when the proposal was sent, if it has arrived after its timeout.
+    /// Returns the timing of an operation that this node both coordinates and proposes.
+    pub(crate) fn local_timing(&self, deadline: Deadline) -> Timing {
+        Timing { sent_at: self.parts.clock.now(), deadline }
+    }
+
+    /// Returns the timing of an operation that another node has forwarded.
     ///
     /// # Errors
     /// Rejects a proposal that was sent long ago. Another proposer may have applied the write since.
     /// If the result stored under its idempotency key has expired, we would apply it a second time.
-    pub(crate) fn check_proposal_age(
+    pub(crate) fn forwarded_timing(
         &self,
         from: &Header,
         timeout: ProposalTimeout,
-    ) -> Result<Option<Hlc>, PeerError> {
+    ) -> Result<Timing, PeerError> {
         let clock = &self.parts.clock;
         let sent_at = from.hlc.max(Hlc::from_ms(from.wall_ms));
         let age = Duration::from_millis(clock.conservative_now_ms().saturating_sub(sent_at.ms()));
@@ -34,12 +57,23 @@ impl ConditionalWrites {
         let lead_ms = clock.offset_from_node_ms(from.node).unwrap_or(0);
         let sender_now_ms = clock.wall_ms().saturating_add_signed(lead_ms.saturating_neg());
         let transit = Duration::from_millis(sender_now_ms.saturating_sub(from.wall_ms));
-        Ok((transit >= shortest_wait(timeout.into())).then_some(sent_at))
+
+        let now = Instant::now();
+        let client_leaves_at = remaining_wait(timeout, transit).map(|wait| now + wait);
+        let deadline = Deadline { client_leaves_at, ..Timeout::from(timeout).starting_at(now) };
+        Ok(Timing { sent_at, deadline })
     }
 }
 
-/// Returns how long the sender waits at least. One that has only its patience left still waits until
-/// the proposer counts as silent.
-fn shortest_wait(timeout: Timeout) -> Duration {
-    timeout.duration.max(timeout.patience.min(SILENCE_MIN))
+/// Returns how much longer the client waits, if that is known, for a proposal that has spent
+/// `transit` on its way.
+fn remaining_wait(timeout: ProposalTimeout, transit: Duration) -> Option<Duration> {
+    // A coordinator that has only its patience left still waits until the proposer counts as silent.
+    let Timeout { duration, patience } = timeout.into();
+    if transit >= duration.max(patience.min(SILENCE_MIN)) {
+        return Some(Duration::ZERO);
+    }
+
+    let wait = Duration::from_millis(timeout.client_wait_ms?.into());
+    Some(wait.saturating_sub(transit))
 }

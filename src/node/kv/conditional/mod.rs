@@ -31,20 +31,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use a3_ports::{PeerError, PeerReply};
-use a3_protocol::peers::patience::Timeout;
 use a3_protocol::topology::ring::{Placement, Ring};
 use a3_types::limits::SMALL_VALUE_BYTES_MAX;
 use a3_types::{
-    Condition, Degradation, Edit, FeatureLevel, Hlc, Level, OpId, Proposal, ReplyError, Update,
-    Verdict,
+    Condition, Degradation, Edit, FeatureLevel, Level, OpId, Proposal, ReplyError, Update, Verdict,
 };
 use tokio::sync::Semaphore;
-use tokio::time::Instant;
 
 use super::coordinator::Coordinator;
 use super::request::{ConditionalPut, FailedCondition, Failure, FailureKind, Outcome, Receipt};
 use crate::parts::NodeParts;
 use crate::trace;
+use age::Timing;
 use metrics::Metrics;
 use queue::ProposalQueue;
 use unused_ballots::UnusedBallots;
@@ -130,17 +128,15 @@ impl ConditionalWrites {
         Ok(ring)
     }
 
-    /// Proposes an operation that another node forwarded. If it has arrived after its timeout,
-    /// `late_since` is when it was sent.
+    /// Proposes an operation that another node forwarded.
     ///
     /// # Errors
     /// Fails if this node is not accepting proposals. Nothing was written.
-    pub async fn serve_proposal(
+    pub(crate) async fn serve_proposal(
         self: &Arc<Self>,
         proposal: Proposal,
         followers: Vec<Proposal>,
-        timeout: impl Into<Timeout>,
-        late_since: Option<Hlc>,
+        mut timing: Timing,
     ) -> Result<PeerReply, PeerError> {
         if self.is_stopping.load(Ordering::Relaxed) {
             return Err(PeerError::Refused("the node is stopping".into()));
@@ -149,15 +145,16 @@ impl ConditionalWrites {
             return Err(PeerError::Refused(Degradation::DiskFrozen.describe(self.parts.me)));
         }
 
-        let deadline = timeout.into().starting_at(Instant::now());
         if !followers.is_empty() {
-            return Box::pin(self.serve_sequence(proposal, followers, deadline, late_since)).await;
+            return Box::pin(self.serve_sequence(proposal, followers, timing)).await;
         }
 
         let is_read = proposal.condition == Condition::never();
-        // A read undoes nothing, however late it is.
-        let late_since = if is_read { None } else { late_since };
-        let verdict = self.propose(proposal, deadline, late_since).await;
+        if is_read {
+            // A read undoes nothing, however late it is.
+            timing.deadline.client_leaves_at = None;
+        }
+        let verdict = self.propose(proposal, timing).await;
         let verdict = verdict.map_err(|failure| PeerError::Refused(failure.kind.to_string()))?;
         let verdict = if is_read { verdict } else { without_large_value(verdict) };
 

@@ -17,11 +17,12 @@ use std::time::Duration;
 
 use a3_protocol::register::ProposerMachine;
 use a3_types::limits::MESH_MESSAGE_BYTES_MAX;
-use a3_types::{Hlc, IdempotencyId, Key, Proposal, Record, Verdict};
+use a3_types::{IdempotencyId, Key, Proposal, Record, Verdict};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
+use super::age::Timing;
 use super::retry_cache::RetryCache;
 use crate::kv::request::Failure;
 use crate::shared::deadline::{Deadline, within};
@@ -73,9 +74,7 @@ struct KeyQueue {
 struct WaitingOperation {
     ticket_number: u64,
     proposal: Proposal,
-    deadline: Deadline,
-    /// When the proposal was sent, if it has arrived after its timeout.
-    late_since: Option<Hlc>,
+    timing: Timing,
     trace_context: TraceContext,
     reply: oneshot::Sender<ProposalResult>,
 }
@@ -86,6 +85,7 @@ pub(super) struct ProposalBatch {
     pub(super) machine: Arc<Mutex<ProposerMachine>>,
     /// The latest deadline among the operations.
     pub(super) deadline: Deadline,
+    pub(super) operation_deadlines: Vec<Deadline>,
     /// The first operation's trace context. A traced operation is always the first in its batch.
     pub(super) trace_context: TraceContext,
     pub(super) reply_senders: Vec<oneshot::Sender<ProposalResult>>,
@@ -105,12 +105,7 @@ pub(super) struct QueueTicket<'a> {
 
 impl ProposalQueue {
     /// Returns `None` if the queue already has [`OPERATIONS_MAX`] operations.
-    pub(super) fn enqueue(
-        &self,
-        proposal: Proposal,
-        deadline: Deadline,
-        late_since: Option<Hlc>,
-    ) -> Option<QueueTicket<'_>> {
+    pub(super) fn enqueue(&self, proposal: Proposal, timing: Timing) -> Option<QueueTicket<'_>> {
         let mut keys = self.keys.lock();
         if keys.ticket_count >= OPERATIONS_MAX {
             return None;
@@ -123,14 +118,8 @@ impl ProposalQueue {
         let (reply, result_receiver) = oneshot::channel();
 
         let trace_context = TraceContext::current();
-        let operation = WaitingOperation {
-            ticket_number: number,
-            proposal,
-            deadline,
-            late_since,
-            trace_context,
-            reply,
-        };
+        let operation =
+            WaitingOperation { ticket_number: number, proposal, timing, trace_context, reply };
         let unanswered = operation.answer_from(&keys.retry_cache);
 
         let queue = keys.queues.entry(key.clone()).or_default();
@@ -138,6 +127,7 @@ impl ProposalQueue {
         queue.ticket_count += 1;
 
         let needs_task = !std::mem::replace(&mut queue.has_task, true);
+        let deadline = timing.deadline;
         Some(QueueTicket { queue: self, key, number, deadline, result_receiver, needs_task })
     }
 
@@ -174,25 +164,27 @@ impl ProposalQueue {
             count += 1;
         }
 
-        let deadlines = queue.waiting_operations.iter().take(count).map(|next| next.deadline);
-        let deadline = deadlines.reduce(Deadline::covering)?;
-        let (numbers, proposals, late_times, reply_senders): (Vec<_>, Vec<_>, Vec<_>, Vec<_>) =
-            queue
-                .waiting_operations
-                .drain(..count)
-                .map(|next| (next.ticket_number, next.proposal, next.late_since, next.reply))
-                .collect();
+        let (numbers, proposals, timings, reply_senders): (Vec<_>, Vec<_>, Vec<_>, Vec<_>) = queue
+            .waiting_operations
+            .drain(..count)
+            .map(|next| (next.ticket_number, next.proposal, next.timing, next.reply))
+            .collect();
+        let operation_deadlines: Vec<_> = timings.iter().map(|timing| timing.deadline).collect();
+        let deadline = operation_deadlines.iter().copied().reduce(Deadline::covering)?;
 
+        // Read the time after the machine has taken its start time. Otherwise, a pause between the
+        // two would hide that an operation is late.
         let mut machine = new_machine(proposals);
-        for (index, late_since) in late_times.into_iter().enumerate() {
-            if let Some(sent_at) = late_since {
-                machine.mark_late(index, sent_at);
+        let now = Instant::now();
+        for (index, timing) in timings.into_iter().enumerate() {
+            if timing.is_late(now) {
+                machine.mark_late(index, timing.sent_at);
             }
         }
 
         let machine = Arc::new(Mutex::new(machine));
         queue.running_batch = Some((numbers, Arc::clone(&machine)));
-        Some(ProposalBatch { machine, deadline, trace_context, reply_senders })
+        Some(ProposalBatch { machine, deadline, operation_deadlines, trace_context, reply_senders })
     }
 
     /// Answers the retries of a batch's requests, both those that are waiting and those to come.
@@ -326,7 +318,7 @@ impl Drop for QueueTicket<'_> {
 #[cfg(test)]
 mod tests {
     use a3_protocol::topology::ring::Placement;
-    use a3_types::{Condition, Edit, NewContent, NodeNum, OpId, Version};
+    use a3_types::{Condition, Edit, Hlc, NewContent, NodeNum, OpId, Version};
     use futures_util::future::join_all;
 
     use super::*;
@@ -340,7 +332,8 @@ mod tests {
         let edit = Edit::Write(NewContent::value(vec![0; bytes]));
         let op = OpId(uuid::Uuid::nil());
         let proposal = Proposal { key: key(), condition, edit, op, idempotency: None };
-        queue.enqueue(proposal, (Instant::now() + Duration::from_secs(1)).into(), None)
+        let deadline = (Instant::now() + Duration::from_secs(1)).into();
+        queue.enqueue(proposal, Timing { sent_at: Hlc::ZERO, deadline })
     }
 
     fn next_batch(queue: &ProposalQueue) -> Option<ProposalBatch> {

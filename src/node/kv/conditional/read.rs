@@ -68,7 +68,7 @@ impl ConditionalWrites {
         let proposal =
             Proposal { condition: Condition::for_settling_register(), ..self.read_proposal(key) };
         if proposer == self.parts.me {
-            let _ = self.propose(proposal, deadline.into(), None).await;
+            let _ = self.propose(proposal, self.local_timing(deadline.into())).await;
         } else {
             self.forward(proposer, &proposal, deadline.into(), false).await;
         }

@@ -12,8 +12,9 @@ use std::sync::Arc;
 use a3_ports::{Destination, PeerError, PeerReply, PeerRequest};
 use a3_protocol::register::forwarding::is_stored_for_retries;
 use a3_protocol::topology::ring::Ring;
-use a3_types::{Hlc, Level, NodeNum, OpId, Proposal, ReplyError, Verdict};
+use a3_types::{Level, NodeNum, OpId, Proposal, ReplyError, Verdict};
 
+use super::age::Timing;
 use super::forward::{may_retry, proposer_timeout};
 use super::propose::{quorum_size, unknown_verdict};
 use super::{ConditionalWrites, client_result, without_large_value};
@@ -38,7 +39,7 @@ impl ConditionalWrites {
             Some(&to) if to != self.parts.me => {
                 self.forward_sequence(to, &ring, proposals, deadline).await
             }
-            _ => self.propose_sequence(proposals, deadline, None).await,
+            _ => self.propose_sequence(proposals, self.local_timing(deadline)).await,
         };
 
         // Drop the trailing `Unavailable` results. Those writes had no effect, so the caller can
@@ -67,11 +68,10 @@ impl ConditionalWrites {
         self: &Arc<Self>,
         first: Proposal,
         mut proposals: Vec<Proposal>,
-        deadline: Deadline,
-        late_since: Option<Hlc>,
+        timing: Timing,
     ) -> Result<PeerReply, PeerError> {
         proposals.insert(0, first);
-        let verdicts = self.propose_sequence(proposals, deadline, late_since).await;
+        let verdicts = self.propose_sequence(proposals, timing).await;
         let mut verdicts = verdicts.into_iter().map(without_large_value);
 
         let first = verdicts.next().ok_or_else(|| {
@@ -153,18 +153,18 @@ impl ConditionalWrites {
     async fn propose_sequence(
         self: &Arc<Self>,
         mut proposals: Vec<Proposal>,
-        deadline: Deadline,
-        late_since: Option<Hlc>,
+        timing: Timing,
     ) -> Vec<Verdict> {
         let Some(ring) = self.ring_for_all(&proposals) else { return Vec::new() };
         let key = proposals[0].key.clone();
+        let deadline = timing.deadline;
         if self.coordinator.check_clock(&ring, &key, Level::Linearizable, deadline).await.is_err() {
             return Vec::new();
         }
 
         let mut tickets = Vec::new();
         for proposal in &mut proposals {
-            let Ok(ticket) = self.enqueue(proposal, &ring, deadline, late_since) else { break };
+            let Ok(ticket) = self.enqueue(proposal, &ring, timing) else { break };
             tickets.push(ticket);
             if self.queue.is_busy() {
                 break;

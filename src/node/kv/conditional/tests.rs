@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use a3_ports::testing::ModelStore;
 use a3_ports::{Header, PeerRequest, ReplicaCall, ReplicaReply, ReplicaRequest, ReplyTo, Spawn};
+use a3_protocol::peers::patience::Timeout;
 use a3_protocol::topology::ring::Ring;
 use a3_types::{
     Ballot, Condition, Content, EntityTags, Epoch, Hlc, IdempotencyId, InstanceId, Key, NodeNum,
@@ -13,7 +14,7 @@ use a3_types::{
 use futures_util::future::join_all;
 use metrics_exporter_prometheus::PrometheusBuilder;
 use parking_lot::Mutex;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::*;
 use crate::kv::request::{Edit, Get, NewContent, Put, ReadPurpose};
@@ -76,7 +77,9 @@ impl Wiring for Net {
         let proposer = Arc::clone(&self.proposers.lock()[&to]);
         match self.mode(to) {
             Mode::Up | Mode::Overloaded => {
-                proposer.serve_proposal(*proposal, Vec::new(), timeout, None).await
+                let timing =
+                    proposer.local_timing(Timeout::from(timeout).starting_at(Instant::now()));
+                proposer.serve_proposal(*proposal, Vec::new(), timing).await
             }
             Mode::Down => Err(PeerError::Unreachable),
             Mode::NoProposer => Err(PeerError::Refused("not now".into())),
@@ -361,10 +364,24 @@ fn header_of_n2(wall_ms: u64, hlc_ms: u64) -> Header {
     }
 }
 
-/// Checks at n1 the age of a proposal that n2 sent with these clock readings and a timeout of 1 s.
-fn check_age(world: &World, wall_ms: u64, hlc_ms: u64) -> Result<Option<Hlc>, PeerError> {
-    let timeout = ProposalTimeout { timeout_ms: 1_000, patience_ms: 0 };
-    world.nodes[0].1.check_proposal_age(&header_of_n2(wall_ms, hlc_ms), timeout)
+/// Returns n1's timing of a proposal that n2 sent with these clock readings and a timeout of 1 s.
+fn check_age(world: &World, wall_ms: u64, hlc_ms: u64) -> Result<Timing, PeerError> {
+    let timeout = ProposalTimeout { timeout_ms: 1_000, ..ProposalTimeout::default() };
+    world.nodes[0].1.forwarded_timing(&header_of_n2(wall_ms, hlc_ms), timeout)
+}
+
+#[tokio::test(start_paused = true)]
+async fn time_in_transit_counts_toward_the_wait_of_the_client() {
+    let world = world(3);
+    let remaining_ms = |age_ms: u64| {
+        let from = header_of_n2(NOW_MS - age_ms, NOW_MS - age_ms);
+        let timeout =
+            ProposalTimeout { timeout_ms: 10_000, patience_ms: 0, client_wait_ms: Some(300) };
+        let timing = world.nodes[0].1.forwarded_timing(&from, timeout).unwrap();
+        (timing.deadline.client_leaves_at.unwrap() - Instant::now()).as_millis()
+    };
+
+    assert_eq!([0, 200, 2_000].map(remaining_ms), [300, 100, 0]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -372,8 +389,9 @@ async fn proposal_with_only_patience_left_is_not_late_at_once() {
     let world = world(3);
     let is_late = |age_ms: u64| {
         let from = header_of_n2(NOW_MS - age_ms, NOW_MS - age_ms);
-        let timeout = ProposalTimeout { timeout_ms: 0, patience_ms: 3_000 };
-        world.nodes[0].1.check_proposal_age(&from, timeout).unwrap().is_some()
+        let timeout = ProposalTimeout { timeout_ms: 0, patience_ms: 3_000, client_wait_ms: None };
+        let timing = world.nodes[0].1.forwarded_timing(&from, timeout).unwrap();
+        timing.deadline.has_client_left(Instant::now())
     };
 
     assert_eq!([0, 300, 600].map(is_late), [false, false, true]);
@@ -399,7 +417,8 @@ async fn proposal_is_late_by_the_wall_clock_of_its_sender() {
         for lead_ms in [0, 3_000] {
             let late_since = |age_ms: u64| {
                 let sent_ms = sender_now_ms - age_ms;
-                check_age(&world, sent_ms, sent_ms + lead_ms).unwrap()
+                let timing = check_age(&world, sent_ms, sent_ms + lead_ms).unwrap();
+                timing.deadline.has_client_left(Instant::now()).then_some(timing.sent_at)
             };
 
             assert_eq!(late_since(100), None);

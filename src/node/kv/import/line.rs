@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use a3_ports::{Refusal, log};
 use a3_protocol::peers::median_clock::MedianTime;
-use a3_protocol::peers::patience::patience_for;
+use a3_protocol::peers::patience::{Timeout, patience_for};
 use a3_protocol::quorum::ImportVerdict;
 use a3_protocol::replica::excessive_skew_ms;
 use a3_types::limits::transfer_time;
@@ -68,8 +68,9 @@ impl Node {
         // An attempt that expires while a large value is still in transit would send it again.
         let allowance = transfer_time(line.bytes())
             + self.distance_allowance(&line.key, level, line.bytes(), patience);
-        let attempt_deadline =
-            || Deadline { at: Instant::now() + options.attempt + allowance, patience };
+        let attempt_deadline = || {
+            Timeout { duration: options.attempt + allowance, patience }.starting_at(Instant::now())
+        };
 
         // The first attempt gets its full time, so that a longer timeout helps on a very slow link.
         let mut deadline = attempt_deadline();

@@ -7,8 +7,8 @@
 //! would be withdrawn before its ballot ends. It is still applied, so that a retry finds its
 //! result, unless the key has been written since its batch began.
 //!
-//! A *late* operation has reached the proposer after its timeout, so its client may have left long
-//! before the batch began. It is skipped if the key has been written since the operation was sent.
+//! An operation is *late* if its client may have left before the batch began. If it turns out to be
+//! abandoned, it is skipped if the key has been written since the operation was sent.
 
 use a3_types::{Hlc, Verdict};
 
@@ -26,10 +26,10 @@ impl ProposerMachine {
 
     /// Notes that nobody is waiting for an operation's verdict anymore.
     pub fn abandon_operation(&mut self, index: usize) {
-        self.abandoned_operations.push(index);
+        self.abandoned_operations.insert(index);
     }
 
-    /// Notes that an operation has arrived after its timeout.
+    /// Notes that an operation's client may have left before the batch began.
     pub fn mark_late(&mut self, index: usize, sent_at: Hlc) {
         self.late_operations.insert(index, sent_at);
     }
@@ -38,10 +38,13 @@ impl ProposerMachine {
     /// `earlier` has the verdicts of the operations that precede it in the batch.
     pub(super) fn is_overtaken(&self, state: &PromisedState<'_>, earlier: &[Verdict]) -> bool {
         let index = earlier.len();
+        if !self.abandoned_operations.contains(&index) {
+            return false;
+        }
+
         let was_written_after = |time| state.base_record().is_some_and(|base| base.written > time);
         let Some(&sent_at) = self.late_operations.get(&index) else {
-            return self.abandoned_operations.contains(&index)
-                && was_written_after(self.started_at);
+            return was_written_after(self.started_at);
         };
 
         // The client's next write may have arrived first, and be part of this batch.

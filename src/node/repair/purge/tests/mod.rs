@@ -10,6 +10,7 @@ use a3_ports::{
     Hint, HintStore, RecordStore, Refusal, ReplicaCall, ReplicaReply, ReplicaRequest, ReplyTo,
     Spawn,
 };
+use a3_protocol::peers::patience::Timeout;
 use a3_protocol::topology::ring::Ring;
 use a3_types::{
     Content, Hlc, Key, PendingChange, Record, SlotFloor, Topology, TopologyChange, Version,
@@ -86,7 +87,10 @@ impl Wiring for Wire {
                 driver.anti_entropy.handle_fetch_range(exchange).await
             }
             PeerRequest::Propose { proposal, timeout, .. } => {
-                driver.conditional_writes.serve_proposal(*proposal, Vec::new(), timeout, None).await
+                let proposer = &driver.conditional_writes;
+                let timing =
+                    proposer.local_timing(Timeout::from(timeout).starting_at(Instant::now()));
+                proposer.serve_proposal(*proposal, Vec::new(), timing).await
             }
             _ => Err(PeerError::Unreachable),
         }

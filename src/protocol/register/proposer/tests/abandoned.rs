@@ -36,10 +36,17 @@ fn abandoned_operation_completes_its_own_accepted_state() {
 }
 
 #[test]
-fn late_operation_is_skipped_only_if_the_key_was_written_since_it_was_sent() {
-    for (row, expected) in [(v(3, 0), "applied 2 created false"), (v(4, 0), "conflict")] {
+fn late_operation_is_skipped_only_if_it_is_abandoned_and_the_key_was_written_since_it_was_sent() {
+    for (is_abandoned, row, expected) in [
+        (true, v(3, 0), "applied 2 created false"),
+        (true, v(4, 0), "conflict"),
+        (false, v(4, 0), "applied 2 created false"),
+    ] {
         let mut machine = machine(1, Condition::default()).with_start_time(STARTED_AT);
         machine.mark_late(0, Hlc(3));
+        if is_abandoned {
+            machine.abandon_operation(0);
+        }
 
         let step = Replicas::holding([Some(row); 3]).run(&mut machine, b(10), EVERYWHERE);
 
@@ -67,6 +74,7 @@ fn late_operation_does_not_follow_its_successor_in_one_batch() {
             machine.mark_late(0, Hlc(sent_at));
         }
         machine.mark_late(1, Hlc(3));
+        machine.abandon_operation(1);
 
         let step = Replicas::new(3).run(&mut machine, b(10), EVERYWHERE);
 
