@@ -1,4 +1,4 @@
-//! Text helpers: choosing between plain text and base64 for a value, and pluralizing nouns.
+//! Text helpers: choosing between plain text and base64 for a value, escaping, and plurals.
 //!
 //! Invariant: a value written as plain text takes at most [`escaped_bytes_max`] bytes. JSON needs
 //! six bytes to escape a control character, so without this limit a value could exceed the longest
@@ -17,6 +17,20 @@ pub fn pluralize(count: impl ToString, noun: &str) -> String {
         Some(start) => format!("{count} {start}copies"),
         None => format!("{count} {noun}s"),
     }
+}
+
+/// Makes text fit to print on one line, by escaping line breaks and other invisible characters.
+/// Quotes and backslashes stay as they are, so that JSON remains readable.
+pub fn escape_line(text: &str) -> String {
+    const KEPT: [char; 3] = ['"', '\'', '\\'];
+
+    let mut escaped = String::with_capacity(text.len());
+    for part in text.split_inclusive(KEPT) {
+        let plain = part.trim_end_matches(KEPT);
+        escaped.extend(plain.escape_debug());
+        escaped.push_str(&part[plain.len()..]);
+    }
+    escaped
 }
 
 /// Returns the maximum encoded size of a value of this length, as plain text or base64.

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use a3_types::text::pluralize;
+use a3_types::text::{escape_line, pluralize};
 use a3_types::units::format_duration;
 use bytes::{Bytes, BytesMut};
 use clap::Args;
@@ -356,7 +356,7 @@ impl ImportBody {
             let LineProblem { line, key, code, detail } = first;
             text += &format!("\nline {line}");
             if let Some(key) = key {
-                text += &format!(" ({})", key.escape_debug());
+                text += &format!(" ({})", escape_line(key));
             }
             if let Some(last) = duplicates.last() {
                 text += &format!(" and {} more up to line {}", duplicates.len(), last.line);
@@ -374,8 +374,8 @@ impl ImportBody {
     /// Shows what an import without `--dry-run` would store.
     fn render_preview(&self, valid: u64) -> String {
         let row = |LinePreview { line, key, value, bytes }: &LinePreview| {
-            let value = value.as_ref().map_or("(deleted)".into(), |v| v.escape_debug().to_string());
-            vec![line.to_string(), key.escape_debug().to_string(), bytes.to_string(), value]
+            let value = value.as_deref().map_or("(deleted)".into(), escape_line);
+            vec![line.to_string(), escape_line(key), bytes.to_string(), value]
         };
         let rows: Vec<Vec<String>> = self.preview.iter().map(row).collect();
         let table = output::render_rows(&["LINE", "KEY", "BYTES", "VALUE"], &rows);
@@ -508,5 +508,17 @@ mod tests {
                 .counts_before_failure()
                 .ends_with("stopped at line 4; you can run the import again")
         );
+    }
+
+    #[test]
+    fn preview_shows_json_as_it_will_be_stored() {
+        let value = r#"{"name":"O'Neil \"Jr\""}"#;
+        let preview = json!([{"line": 2, "key": "o'neil", "value": value, "bytes": value.len()}]);
+        let result: ImportBody = from_json(&json!({"valid": 1, "preview": preview})).unwrap();
+
+        let text = result.render();
+
+        assert!(text.contains(value), "{text}");
+        assert!(text.contains("o'neil"), "{text}");
     }
 }

@@ -22,7 +22,8 @@ use crate::system::{SystemClock, SystemEntropy};
 /// Given a directory from `a3 backup --cluster`, the command verifies the latest complete backup
 /// and loads it into a running cluster of any size, including versions, expiry times and access
 /// tokens. Newer values are left untouched, and skipped keys are listed. Rerun the command to
-/// resume an interrupted restore. To undo a mistake, use --prefix with --overwrite.
+/// resume an interrupted restore. To bring back deleted keys, add --missing. To roll back newer
+/// values too, use --prefix with --overwrite.
 ///
 /// Given a file, the command takes the same settings as `a3 serve` and restores into the node's
 /// data directory, which must be empty. The node becomes a new instance that replaces the old one.

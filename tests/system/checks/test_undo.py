@@ -76,6 +76,8 @@ def test_prefix(cluster: Cluster) -> None:
     before, restore = exported(node), ("restore", "backups", "--prefix", "config/")
 
     assert "deleted after the backup: config/gone" in a3(*restore, code=1)
+    advice = a3("restore", "backups")
+    assert advice.index("--missing") < advice.index("--overwrite")
     assert "to restore 1 key and replace 1 value, add --yes" in a3(*restore, "--overwrite", code=2)
     preview = a3(*restore, "--overwrite", "--dry-run")
     assert preview.startswith("different  config/changed\nmissing    config/gone\n") and "would stay: config/new" in preview

@@ -134,8 +134,14 @@ impl RestoreReport {
             );
         }
         if reasons.iter().any(|(keys, _)| keys.count > 0) {
-            text += "\n--dry-run lists all keys that differ from the backup. To roll some of them \
-                     back, use --prefix with --overwrite.";
+            text += "\n--dry-run lists all keys that differ from the backup.";
+        }
+        // The option that cannot replace a newer value comes first.
+        if self.left_out.deleted.count + self.left_out.purged.count > 0 {
+            text += "\nTo bring back deleted keys, add --missing, and --prefix to choose which.";
+        }
+        if self.left_out.changed.count > 0 {
+            text += "\nTo roll back newer values, use --prefix with --overwrite.";
         }
 
         if self.parts_skipped > 0 {
