@@ -6,7 +6,7 @@ use std::sync::Arc;
 use a3_ports::{Backup, BackupError};
 use a3_protocol::peers::patience::{Silence, Timeout};
 use a3_protocol::topology::change::TopologyRequest;
-use a3_types::{Degradation, Epoch, InstanceId, Key, Level, NodeNum, Topology};
+use a3_types::{Degradation, Epoch, InstanceId, Key, Level, NodeNum, Slot, Topology};
 use bytes::Bytes;
 use tokio::time::Instant;
 
@@ -42,7 +42,7 @@ impl Node {
                 Box::pin(self.conditional.put_if(put)).await
             }
         };
-        result.map_err(|failure| self.with_replica_downtime(failure))
+        result.map_err(|failure| self.with_outage(failure))
     }
 
     /// Reads a key.
@@ -63,7 +63,7 @@ impl Node {
             .backpressure
             .read(read, get.deadline, begin_wait)
             .await
-            .map_err(|failure| self.with_replica_downtime(failure))
+            .map_err(|failure| self.with_outage(failure))
     }
 
     async fn get_once(&self, get: Get) -> Result<ReadResult, Failure> {
@@ -244,12 +244,18 @@ impl Node {
         self.consensus.recover(epoch, lost_instances).await
     }
 
-    /// Adds the failed replicas' downtime to `failure`, so that a client can distinguish a brief
-    /// restart from a long outage.
-    fn with_replica_downtime(&self, failure: Failure) -> Failure {
-        let outages =
-            failure.failed.iter().filter_map(|(node, _)| self.parts.health.downtime(*node));
-        Failure { down_for: outages.max(), ..failure }
+    /// Returns how long too many of a slot's nodes have been down for a request at this level, so
+    /// that a client can distinguish a brief restart from a long outage.
+    pub fn outage(&self, slot: Slot, level: Level) -> Option<Duration> {
+        let ring = self.parts.routing.ring()?;
+        ring.placement(slot).outage(level, |node| self.parts.health.downtime(node))
+    }
+
+    /// Like [`Self::outage`], for the key of a failed operation.
+    fn with_outage(&self, failure: Failure) -> Failure {
+        let Some(placement) = &failure.placement else { return failure };
+        let down_for = placement.outage(failure.level, |node| self.parts.health.downtime(node));
+        Failure { down_for, ..failure }
     }
 
     /// Rejects writes until the node has joined its cluster, because its clock has not been checked

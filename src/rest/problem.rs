@@ -1,5 +1,7 @@
 //! JSON bodies for error responses, readiness checks and import results.
 
+use a3_types::text::escape_line;
+
 use super::NodeName;
 use super::states::WriteOutcome;
 
@@ -52,7 +54,7 @@ struct ProblemBody {
     /// is unavailable.
     #[serde(skip_serializing_if = "Option::is_none")] #[schema(nullable = false)]
     needs_third_copy: Option<bool>,
-    /// How long the missing replica has been down, if known. Accompanies `needs_third_copy`.
+    /// How long too many replicas have been down for this request to succeed, if known.
     #[serde(skip_serializing_if = "Option::is_none")] #[schema(nullable = false)]
     down_for_ms: Option<u64>,
     /// All invalid query parameters or body fields.
@@ -210,8 +212,7 @@ impl SomeKeys {
 
     /// Formats the first few keys for display.
     pub fn format_sample(&self) -> String {
-        let names: Vec<_> =
-            self.keys.iter().take(20).map(|key| key.escape_debug().to_string()).collect();
+        let names: Vec<_> = self.keys.iter().take(20).map(|key| escape_line(key)).collect();
         match self.count.saturating_sub(names.len() as u64) {
             0 => names.join(", "),
             more => format!("{} and {more} more", names.join(", ")),

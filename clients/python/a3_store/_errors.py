@@ -14,6 +14,9 @@ class StoreError(Exception):
     `code` is `unreachable`, `untrusted` or `closed`.
     """
 
+    down_for = 0.0
+    """How long too many replicas are known to have been down for this request, in seconds."""
+
     def __init__(self, message: str, status: int = 0, code: str = "unreachable") -> None:
         super().__init__(message)
         self.status = status
@@ -57,9 +60,6 @@ class WrongAddress(StoreError):
 
 class TooFewCopies(StoreError):
     """The request needs both of the key's two replicas, but one is unavailable."""
-
-    down_for = 0.0
-    """How long that replica is known to have been down, in seconds."""
 
 
 class BadValue(StoreError, ValueError):

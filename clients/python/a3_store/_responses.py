@@ -118,8 +118,7 @@ def error_of(status: int, problem: Json) -> StoreError:
         error_class = TooFewCopies
 
     error = error_class(message, status, code)
-    if isinstance(error, TooFewCopies):
-        error.down_for = problem.get("down_for_ms", 0) / 1000
+    error.down_for = problem.get("down_for_ms", 0) / 1000
     error.may_be_applied = status >= 500 and problem.get("outcome") != "not_applied"
     return error
 

@@ -119,10 +119,7 @@ class Attempts:
 
         # A replica that has been down for longer than we would wait is not just restarting. One
         # report is not enough, because its node may be the one that is cut off.
-        reports = sum(
-            isinstance(error, TooFewCopies) and error.down_for >= self._settings.timeout
-            for error in errors.values()
-        )
+        reports = sum(error.down_for >= self._settings.timeout for error in errors.values())
         return 2 * reports > count - refusals
 
     def _with_advice(self, best_error: StoreError) -> StoreError:

@@ -27,6 +27,7 @@ pub(super) fn listing_problem(
         _ => Code::Unavailable,
     };
 
+    let down_for = slots.iter().filter_map(|slot| node.outage(slot, level)).max();
     let slots = slot_names(slots);
     let missing: Vec<NodeNum> = failed.iter().map(|(node, _)| *node).collect();
     let mut detail = format!("{kind}: {}", describe_slots(slots.len(), level));
@@ -45,7 +46,7 @@ pub(super) fn listing_problem(
     if slots.is_empty() {
         detail.push_str(&format!(". {}", Wait::from(timeout).advice()));
     }
-    Problem::new(code, detail).with_unreachable_slots(slots, failed)
+    Problem::new(code, detail).with_unreachable_slots(slots, failed).with_outage(down_for)
 }
 
 fn describe_slots(unavailable: usize, level: Level) -> String {

@@ -137,9 +137,14 @@ impl Problem {
     }
 
     /// Records that the request failed because the key has only two replicas and one is
-    /// unavailable. `downtime` is how long that replica has been down.
-    pub(in crate::http) fn with_third_copy_needed(mut self, down_for: Option<Duration>) -> Self {
+    /// unavailable.
+    pub(in crate::http) fn with_third_copy_needed(mut self) -> Self {
         self.0.body.needs_third_copy = Some(true);
+        self
+    }
+
+    /// Records how long too many replicas have been down for the request to succeed.
+    pub(in crate::http) fn with_outage(mut self, down_for: Option<Duration>) -> Self {
         self.0.body.down_for_ms = down_for.map(|time| time.as_millis() as u64);
         self
     }

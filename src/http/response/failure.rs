@@ -75,9 +75,11 @@ pub(in crate::http) fn failure_problem(
         FailureKind::VersionsExhausted => return rejection_problem(Code::Exhausted, &failure),
     };
 
-    let mut problem = problem.with_replies(failure.required, &failure.acked, &failure.failed);
+    let mut problem = problem
+        .with_replies(failure.required, &failure.acked, &failure.failed)
+        .with_outage(failure.down_for);
     if needs_third_copy(&failure) {
-        problem = problem.with_third_copy_needed(failure.down_for);
+        problem = problem.with_third_copy_needed();
     }
     match operation {
         FailedOperation::Read => problem,

@@ -206,7 +206,7 @@ pub struct Failure {
     pub acked: Vec<NodeNum>,
     /// The nodes that did not count toward the quorum, and why.
     pub failed: Vec<(NodeNum, ReplyError)>,
-    /// The longest time that any of the `failed` nodes has been down, according to gossip.
+    /// How long too many nodes have been down for the operation to succeed, according to gossip.
     pub down_for: Option<Duration>,
     /// The key's state. Set only if `kind` is [`FailureKind::ConditionFailed`].
     pub failed_condition: Option<Box<FailedCondition>>,

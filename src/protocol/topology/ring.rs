@@ -46,6 +46,7 @@
 //! both groups, so that reads and writes overlap throughout the change.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use a3_types::{Epoch, Key, Level, NodeNum, Slot, Token, TokenSeed, Topology, majority};
 use smallvec::SmallVec;
@@ -277,6 +278,27 @@ impl Placement {
         })
     }
 
+    /// Returns how long too many nodes have been down for a request at this level to succeed.
+    ///
+    /// If one of three replicas has been down for an hour and another for a second, a majority has
+    /// been missing for only a second.
+    pub fn outage(
+        &self,
+        level: Level,
+        downtime: impl Fn(NodeNum) -> Option<Duration>,
+    ) -> Option<Duration> {
+        let has_failed_for = |duration: &Duration| {
+            let was_up = |node| downtime(node).is_none_or(|time| time < *duration);
+            let stand_ins = |group: Group<'_>| {
+                self.stand_ins(group, level).filter(|node| was_up(*node)).count()
+            };
+            !self.meets_with(level, was_up, stand_ins)
+        };
+
+        let nodes = self.home_replicas().into_iter().chain(self.fallbacks.iter().copied());
+        nodes.filter_map(&downtime).filter(has_failed_for).max()
+    }
+
     /// Returns the slot's availability, given which nodes are reachable.
     pub fn health(&self, reachable: impl Fn(NodeNum) -> bool) -> SlotHealth {
         if self.meets(Level::All, &reachable) {
@@ -361,6 +383,30 @@ mod tests {
                 }
             }
         }
+    }
+
+    #[test]
+    fn outage_begins_when_the_level_can_no_longer_be_met() {
+        // `seconds` has the downtimes of n1, n2 and n3, where 0 stands for a node that is up.
+        let outage = |copies, level, seconds: [u64; 3]| {
+            let downtime = |node: NodeNum| {
+                let seconds = seconds[usize::from(node.0) - 1];
+                (seconds > 0).then(|| Duration::from_secs(seconds))
+            };
+            let ring = Ring::new(topology(1, 3, copies));
+            ring.placement(Slot(0)).outage(level, downtime).map(|time| time.as_secs())
+        };
+
+        assert_eq!(outage(3, Level::Linearizable, [0, 60, 0]), None);
+        assert_eq!(outage(3, Level::Linearizable, [0, 60, 5]), Some(5));
+        assert_eq!(outage(3, Level::Quorum, [0, 60, 5]), Some(5));
+        assert_eq!(outage(3, Level::All, [0, 60, 5]), Some(60));
+        assert_eq!(outage(3, Level::One, [0, 60, 5]), None);
+
+        // With two copies, n3 is the fallback.
+        assert_eq!(outage(2, Level::Linearizable, [0, 5, 60]), Some(5));
+        assert_eq!(outage(2, Level::Quorum, [0, 60, 0]), None);
+        assert_eq!(outage(2, Level::Quorum, [0, 60, 5]), Some(5));
     }
 
     #[test]

@@ -207,6 +207,32 @@ def test_long_outage(project: Project) -> None:
                 aim((took := time.monotonic() - begin) < 0.5, f"{kind}: the error arrived after {took:.2f} s")
 
 
+def test_long_outage_of_a_majority(project: Project) -> None:
+    """With three replicas and two of them down for a while, calls fail immediately."""
+    def reports_long_outage(method: str, path: str, body: bytes | None = None) -> bool:
+        answer = survivor.ask(method, path, body, headers={"Content-Type": "application/json"}).json()
+        problem = answer["results"][0]["problem"] if "results" in answer else answer
+        return bool(problem.get("down_for_ms", 0) > 4000)
+
+    with Cluster(rf=3) as cluster:
+        survivor, *others = cluster.nodes
+        for node in others:
+            node.kill()
+        wait_until("n1 reports an outage of over 4 s", lambda: reports_long_outage("PATCH", "/kv/key?add=1"), 60)
+        check(reports_long_outage("GET", "/kv"), "so does a listing")
+        check(reports_long_outage("POST", "/batch", b'{"ops": [{"op": "add", "key": "key"}]}'), "so does a batch")
+
+        calls: dict[str, list[object]] = {"add": ["key", 1], "get": ["key"], "put": ["key", "value"]}
+        for kind in KINDS:
+            with project.client(kind, urls(cluster)) as client:
+                pytest.raises(Raised, client, "get", "key")  # This call also waits for the process to start.
+                for call, arguments in calls.items():
+                    started_at = time.monotonic()
+                    pytest.raises(Raised, client, call, *arguments)
+                    seconds = time.monotonic() - started_at
+                    check(seconds < 3, f"{kind}: {call} fails after {seconds:.2f} s, long before its timeout")
+
+
 def test_leaders(project: Project, options: argparse.Namespace) -> None:
     """Two leaders never work at the same time during 20 restarts with SIGTERM."""
     def scenario(kind: str) -> None:
