@@ -1,23 +1,34 @@
-"""A cache backend for Django, which can also store its sessions."""
+"""A cache backend for Django, which can also store its sessions.
+
+A request that started before a logout may save its session afterward. A conditional write prevents
+that, but needs a majority of the replicas, and `cached_db` must be able to store a missing session.
+So a logout also writes a marker under a second key, and any session that has a marker is ignored.
+"""
 
 import contextlib
 import functools
 import hashlib
 import pickle
+import time
 from collections.abc import Callable, Iterable
 from typing import Any
 
 from asgiref.sync import sync_to_async
+from django.conf import global_settings
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 
+from . import _requests as requests
 from ._calls import Calls
 from ._errors import ConditionFailed, StoreError, TooFewCopies, log, set_outcome
 from ._io import Coro, T, run_sync
+from ._reads import read
 from ._requests import KEY_BYTES_MAX, TTL_MAX, Consistency
+from ._responses import Entry
 from ._store import Store, connect
 
 SESSION_PREFIX = "django.contrib.sessions.cache"
 DATABASE_SESSION_PREFIX = "django.contrib.sessions.cached_db"
+DAY = 86_400
 
 
 @functools.cache
@@ -35,10 +46,14 @@ def _is_session(key: object) -> bool:
     return str(key).startswith(SESSION_PREFIX)
 
 
+def _is_only_copy(key: object) -> bool:
+    """Whether the key holds a session that Django does not also keep in its database."""
+    return _is_session(key) and not str(key).startswith(DATABASE_SESSION_PREFIX)
+
+
 def _skip_if_too_large(key: object, error: StoreError) -> None:
     """Ignores a "too large" error, unless it would lose a session. Re-raises all others."""
-    is_only_copy = _is_session(key) and not str(key).startswith(DATABASE_SESSION_PREFIX)
-    if error.status != 413 or is_only_copy:
+    if error.status != 413 or _is_only_copy(key):
         raise error
     log.warning("a value is too large for a3.store, so it is not cached: %s", error)
 
@@ -72,11 +87,22 @@ class Cache(BaseCache):
         )
 
     def get(self, key: Any, default: Any = None, version: int | None = None) -> Any:
-        entry = self._store.get(self._key(key, version))
+        if _is_session(key):
+            entry = self._get_session(key, version)
+        else:
+            entry = self._store.get(self._key(key, version))
         return _decode(entry.value) if entry else default
 
     def has_key(self, key: Any, version: int | None = None) -> bool:
+        if _is_session(key):
+            return self._get_session(key, version) is not None
         return self._store.exists(self._key(key, version))
+
+    def _get_session(self, key: Any, version: int | None) -> Entry | None:
+        name = self._key(key, version)
+        marker = self._logout_marker(key, version)
+        found = self._store.get_many([name, marker])
+        return None if marker in found else found.get(name)
 
     def set(
         self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
@@ -90,24 +116,25 @@ class Cache(BaseCache):
         name = self._key(key, version)
         encoded = _encode(value)
         try:
-            if _is_session(key) and self._store.exists(name):
-                self._replace_session(name, encoded, ttl)
+            if _is_session(key):
+                self._save_session(key, encoded, ttl, version)
             else:
-                self._write(
-                    lambda calls, level: calls.put(name, encoded, ttl=ttl, consistency=level)
-                )
+                self._put_encoded(name, encoded, ttl)
         except StoreError as error:
             _skip_if_too_large(key, error)
-            self.delete(key, version)  # Otherwise reads would return the outdated value.
+            self._delete(name, attempts=1)  # Otherwise reads would return the outdated value.
             return False
         return True
 
-    def _replace_session(self, name: str, encoded: bytes, ttl: float | None) -> None:
-        """Saves a session unless a logout deletes it meanwhile.
+    def _put_encoded(self, name: str, encoded: bytes, ttl: float | None) -> None:
+        self._write(lambda calls, level: calls.put(name, encoded, ttl=ttl, consistency=level))
 
-        Django checks that a session exists before it saves it. On a slow disk, however, seconds
-        pass between that check and the write.
-        """
+    def _save_session(
+        self, key: Any, encoded: bytes, ttl: float | None, version: int | None
+    ) -> None:
+        """Saves a session, unless it has been deleted since Django checked that it exists."""
+        name = self._key(key, version)
+        transport = self._store._transport
 
         async def replace(calls: Calls) -> None:
             with contextlib.suppress(ConditionFailed):
@@ -115,12 +142,26 @@ class Cache(BaseCache):
 
         def put_if_exists(_: StoreError) -> None:
             # The put would wait for this anyway, and the check must be as recent as possible.
-            transport = self._store._transport
             run_sync(transport.routes.held_writes.wait_for_release([name], transport.io))
             if self._store.exists(name):
                 self._store.put(name, encoded, ttl=ttl, consistency="quorum")
+                self._delete_if_logged_out(key, version)
 
-        self._with_fallback(replace, put_if_exists)
+        entry, stored_version = run_sync(read(transport, name, transport.settings.consistency))
+        if entry:
+            self._with_fallback(replace, put_if_exists)
+            return
+
+        # `cached_db` refills the cache from its database, and a script may copy sessions here.
+        was_deleted = bool(stored_version)
+        if not (was_deleted and _is_only_copy(key)):
+            self._put_encoded(name, encoded, ttl)
+            self._delete_if_logged_out(key, version)
+
+    def _delete_if_logged_out(self, key: Any, version: int | None) -> None:
+        """Follows an unconditional save, which could otherwise outlive the logout's marker."""
+        if self._store.exists(self._logout_marker(key, version)):
+            self._store.delete(self._key(key, version), consistency="quorum")
 
     def add(
         self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
@@ -128,7 +169,14 @@ class Cache(BaseCache):
         # Applications use `add` as a lock, so it must stay atomic. But nobody competes for the
         # random key of a new session.
         must_be_atomic = not _is_session(key)
-        return self._add(key, value, self._ttl(timeout), version, must_be_atomic=must_be_atomic)
+        is_new = self._add(key, value, self._ttl(timeout), version, must_be_atomic=must_be_atomic)
+
+        # An application may choose the key of a new session, and reuse one after a logout.
+        if is_new and _is_session(key):
+            marker = self._logout_marker(key, version)
+            if self._store.exists(marker):
+                self._store.delete(marker, consistency="quorum")
+        return is_new
 
     def _add(
         self, key: Any, value: Any, ttl: float | None, version: int | None, *, must_be_atomic: bool
@@ -181,21 +229,44 @@ class Cache(BaseCache):
 
     def delete(self, key: Any, version: int | None = None) -> bool:
         name = self._key(key, version)
-        # After a first try with an unknown outcome, it would be too late to find this out.
-        had_value = self._store.exists(name)
+        if _is_session(key):
+            self._mark_logout(key, version)
+            return self._delete(name, attempts=1)
 
-        async def delete_if_exists(calls: Calls) -> bool:
-            try:
-                await calls.delete(name, if_exists=True)
-            except ConditionFailed:
-                return False
-            return True
+        # The fallback cannot return True, so one stall or one paused node must not lead to it.
+        return self._delete(name, attempts=2)
+
+    def _delete(self, name: str, *, attempts: int) -> bool:
+        """Returns True only if this call is known to be the one that removed the value.
+
+        Applications rely on that to redeem a one-time token.
+        """
+        transport = self._store._transport
+        request = requests.write("DELETE", name, {"if_exists": True})
+        timeout = min(attempts * transport.first_try_timeout(request), transport.settings.timeout)
+
+        async def delete_if_exists(_: Calls) -> bool:
+            response = await transport.request_key(request, timeout=timeout)
+            return response.status < 300
 
         def delete_at_quorum(_: StoreError) -> bool:
             self._store.delete(name, consistency="quorum")
-            return had_value
+            return False
 
         return self._with_fallback(delete_if_exists, delete_at_quorum)
+
+    def _mark_logout(self, key: Any, version: int | None) -> None:
+        # The marker must outlive a late save, in case its process dies before it sees the marker.
+        entry = self._store.get(self._key(key, version))
+        remaining = entry.expires_at - time.time() if entry and entry.expires_at else 0
+        ttl = self._ttl(max(remaining, global_settings.SESSION_COOKIE_AGE) + DAY)
+
+        try:
+            self._store.put(self._logout_marker(key, version), b"1", ttl=ttl, consistency="quorum")
+        except StoreError as error:
+            # Full disks still accept the delete, and they reject a late save too.
+            if error.status != 507:
+                raise
 
     def get_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
         names = {self._key(key, version): key for key in keys}
@@ -260,7 +331,7 @@ class Cache(BaseCache):
 
         A linearizable write is applied once, so a late attempt cannot undo a logout. However, it
         needs several syncs on a majority of the home replicas, so one slow disk can hold it up.
-        It gets the time of only one attempt, because a session stays valid until its delete ends.
+        It gets the time of only one attempt, because the old value stays visible until it ends.
         """
         transport = self._store._transport
         routes = transport.routes
@@ -282,6 +353,9 @@ class Cache(BaseCache):
         name = self._prefix + self.make_and_validate_key(key, version)
         raw = name.encode(errors="surrogateescape")
         return name if len(raw) <= KEY_BYTES_MAX else self._prefix + hashlib.sha256(raw).hexdigest()
+
+    def _logout_marker(self, key: Any, version: int | None) -> str:
+        return self._key(f"{key}/ended", version)
 
     def _ttl(self, timeout: Any) -> float | None:
         """Returns the TTL in seconds: None to never expire, or 0 to expire immediately."""

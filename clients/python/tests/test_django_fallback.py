@@ -112,13 +112,31 @@ WRITES_WITH_FALLBACK: dict[str, Callable[[Cache], object]] = {
 }
 
 
-@pytest.mark.parametrize("write", WRITES_WITH_FALLBACK)
+@pytest.mark.parametrize("write", [write for write in WRITES_WITH_FALLBACK if write != "delete"])
 def test_write_falls_back_after_one_attempt(node: FakeNode, write: str) -> None:
     node.values["django/old"] = b"1"
 
     WRITES_WITH_FALLBACK[write](node.cache(prefix="django/", attempt_timeout=0.5))
 
     assert node.levels == ["linearizable", "quorum"]
+
+
+def test_logout_writes_its_marker_and_falls_back_after_one_attempt(node: FakeNode) -> None:
+    node.values[SESSION] = b"1"
+
+    node.cache(attempt_timeout=0.5).delete(SESSION)
+
+    assert node.levels == ["quorum", "linearizable", "quorum"]
+    assert list(node.values) == [SESSION + "/ended"]
+
+
+def test_delete_falls_back_after_two_attempts(node: FakeNode) -> None:
+    node.values["key"] = b"1"
+
+    node.cache(attempt_timeout=0.5).delete("key")
+
+    assert node.levels == ["linearizable", "linearizable", "quorum"]
+    assert not node.values
 
 
 def test_write_falls_back_after_refusals(node: FakeNode) -> None:
@@ -162,10 +180,20 @@ def test_new_session_leaves_another_value_alone(node: FakeNode) -> None:
 
 
 def test_delete_reports_the_value_that_its_first_try_removed(node: FakeNode) -> None:
+    def apply_and_replay_later(handler: Handler) -> None:
+        node.on_linearizable = Handler.succeed
+        handler.apply_and_hang()
+
+    node.values["key"] = b"1"
+    node.on_linearizable = apply_and_replay_later
+
+    assert node.cache(attempt_timeout=0.8).delete("key")
+
+
+def test_delete_does_not_claim_a_value_that_another_may_have_removed(node: FakeNode) -> None:
     node.values["key"] = b"1"
     node.on_linearizable = Handler.apply_and_hang
 
-    assert node.cache().delete("key")
     assert not node.cache().delete("key")
 
 

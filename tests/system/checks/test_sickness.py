@@ -78,13 +78,14 @@ class Application:
         entry = self.cluster.connect(timeout=30).get(key, consistency="linearizable")
         return entry.value if entry else None
 
-    def calls_with_fallback(self, role: str) -> Calls:
-        """Returns Django's calls that need no majority of the home replicas."""
+    def calls_with_fallback(self, role: str, has_majority: bool = True) -> Calls:
+        """Returns Django's calls that need no majority of the home replicas, except to tell who has deleted a key."""
         keys = [self.new_key(role) for _ in range(4)]
 
         def set_and_delete() -> None:
             self.cache.set(keys[1], "value")
-            assert self.cache.delete(keys[1])
+            assert self.cache.delete(keys[1]) or not has_majority
+            assert keys[1] not in self.cache
 
         def write_many() -> None:
             self.cache.set_many({keys[2]: "value"})
@@ -230,7 +231,7 @@ def test_abandoned_create(copies: int) -> None:
 def test_one_disk(disk: str, copies: int) -> None:
     """Django's sessions and plain writes work. On a full disk, counters and locks work too, or their error names it."""
     with application(copies) as app:
-        calls = for_both_roles(app.calls_with_fallback)
+        calls = for_both_roles(functools.partial(app.calls_with_fallback, has_majority=copies == 3))
         atomic_calls = for_both_roles(app.atomic_calls)
 
         if disk != "full":

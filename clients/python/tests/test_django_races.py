@@ -1,0 +1,160 @@
+"""Logouts that race with a save, and deletes that race with each other."""
+
+import threading
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+from unittest import mock
+
+import pytest
+
+from a3_store import Store
+from a3_store.django import DATABASE_SESSION_PREFIX, DAY, SESSION_PREFIX, Cache
+from a3_store.testing import Cluster
+
+# Enough keys that some of them have a replica on the dead node.
+KEY_COUNT = 12
+DATA = {"user": "ada"}
+
+
+def cache_of(cluster: Cluster, prefix: str) -> Cache:
+    return Cache(cluster.addresses, {"OPTIONS": {"prefix": prefix, "timeout": 30}, "KEY_FUNCTION": lambda key, *_: key})
+
+
+@pytest.fixture(scope="module", params=["2-healthy", "2-down", "3-healthy", "3-down"])
+def state(request: pytest.FixtureRequest) -> str:
+    """The number of copies, and whether a node is down."""
+    return str(request.param)
+
+
+@pytest.fixture(scope="module")
+def cluster(state: str) -> Iterator[Cluster]:
+    with Cluster(copies=int(state[0])) as cluster:
+        if state.endswith("down"):
+            cluster.kill(2)
+        yield cluster
+
+
+@pytest.mark.parametrize("engine", [SESSION_PREFIX, DATABASE_SESSION_PREFIX], ids=["cache", "cached_db"])
+def test_save_after_a_logout_stores_nothing(cluster: Cluster, key: str, engine: str) -> None:
+    cache = cache_of(cluster, key)
+
+    for session in (f"{engine}{number}" for number in range(KEY_COUNT)):
+        cache.add(session, {})
+        cache.set(session, DATA)
+        assert cache.get(session) == DATA
+
+        cache.delete(session)
+        cache.set(session, DATA)
+
+        assert cache.get(session) is None
+        assert not cluster.connect().exists(key + session)
+
+
+@pytest.mark.parametrize("worker_dies", [False, True])
+def test_logout_just_before_the_fallback_of_a_save_wins(key: str, worker_dies: bool) -> None:
+    put = Store.put
+    raced = []
+
+    def log_out_and_put(store: Store, name: str, *arguments: Any, **options: Any) -> None:
+        is_session = not name.endswith("/ended")
+        if is_session:
+            raced.append(name.removeprefix(key))
+            cache.delete(raced[-1])
+
+        put(store, name, *arguments, **options)
+        if is_session and worker_dies:
+            raise SystemExit
+
+    with Cluster(copies=2) as cluster, ThreadPoolExecutor(1) as worker:
+        cache = cache_of(cluster, key)
+        cluster.kill(2)
+
+        for session in (f"{SESSION_PREFIX}{number}" for number in range(KEY_COUNT)):
+            cache.add(session, {})
+            with mock.patch.object(Store, "put", log_out_and_put):
+                error = worker.submit(cache.set, session, DATA).exception()
+            assert error is None or isinstance(error, SystemExit)
+
+        assert raced
+        for session in raced:
+            assert cache.get(session) is None
+            assert session not in cache
+            assert cluster.connect().exists(key + session) == worker_dies
+
+
+def test_one_of_two_deletes_redeems_a_token(cluster: Cluster, state: str, key: str) -> None:
+    cache = cache_of(cluster, key)
+    start = threading.Barrier(2)
+
+    def redeem(token: str) -> bool:
+        start.wait()
+        return cache.delete(token)
+
+    with ThreadPoolExecutor(2) as pool:
+        for token in map(str, range(KEY_COUNT)):
+            cache.set(token, "secret")
+
+            winners = sum(pool.map(redeem, [token, token]))
+
+            assert winners in ((0, 1) if state == "2-down" else (1,))
+            assert token not in cache
+
+
+def test_save_after_clear_stores_nothing(healthy: Cluster, key: str) -> None:
+    cache = cache_of(healthy, key)
+    cache.add(SESSION_PREFIX, DATA)
+
+    cache.clear()
+    cache.set(SESSION_PREFIX, DATA)
+
+    assert cache.get(SESSION_PREFIX) is None
+
+
+def test_set_stores_a_session_that_never_existed(healthy: Cluster, key: str) -> None:
+    cache = cache_of(healthy, key)
+
+    cache.set(SESSION_PREFIX, DATA)
+
+    assert cache.get(SESSION_PREFIX) == DATA
+
+
+def test_database_refills_a_cleared_cache(healthy: Cluster, key: str) -> None:
+    cache = cache_of(healthy, key)
+    cache.set(DATABASE_SESSION_PREFIX, {})
+
+    cache.clear()
+    cache.set(DATABASE_SESSION_PREFIX, DATA)
+
+    assert cache.get(DATABASE_SESSION_PREFIX) == DATA
+
+
+def test_new_session_can_reuse_a_key(healthy: Cluster, key: str) -> None:
+    cache = cache_of(healthy, key)
+    cache.add(SESSION_PREFIX, {})
+    cache.delete(SESSION_PREFIX)
+
+    assert cache.add(SESSION_PREFIX, DATA)
+    assert cache.get(SESSION_PREFIX) == DATA
+
+
+def test_marker_expires_after_a_long_session(healthy: Cluster, key: str) -> None:
+    cache = cache_of(healthy, key)
+    cache.add(SESSION_PREFIX, DATA, 100 * DAY)
+
+    cache.delete(SESSION_PREFIX)
+
+    (marker,) = healthy.connect().list(key)
+    assert round(((marker.expires_at or 0) - time.time()) / DAY) == 101
+
+
+def test_logout_works_on_a_full_disk() -> None:
+    with Cluster(1) as cluster:
+        cache = Cache(cluster.addresses, {})
+        cache.add(SESSION_PREFIX, DATA)
+        cluster.fill(1)
+
+        cache.delete(SESSION_PREFIX)
+
+        assert cache.get(SESSION_PREFIX) is None
