@@ -4,7 +4,7 @@
 const { EventEmitter } = require("node:events");
 const { hashIfTooLong, clampTtl } = require("./lib/adapters.js");
 const check = require("./lib/check.js");
-const { StoreError } = require("./lib/errors.js");
+const { ConditionFailed, StoreError, isTransient } = require("./lib/errors.js");
 const rest = require("./lib/rest.js");
 const { connect } = require("./lib/store.js");
 const { transports } = require("./lib/transport.js");
@@ -12,6 +12,8 @@ const { transports } = require("./lib/transport.js");
 // The value of a hashed key is `[key, value]` with this type, so that `iterator` can return the
 // key.
 const PAIR_CONTENT_TYPE = "application/vnd.a3.keyv-pair+json";
+// How many seconds a conditional delete may take. This leaves time to retry after a stall.
+const CONDITIONAL_DELETE_TIMEOUT = 3;
 
 /** @param {import("./index.js").Entry | undefined} entry */
 const valueOf = (entry) =>
@@ -144,13 +146,31 @@ class KeyvStore extends Adapter {
   }
 
   /**
-   * A conditional delete would save a request, but it needs a majority of the replicas.
+   * Returns true only if this call is known to be the one that removed the value. Applications rely
+   * on that to redeem a one-time token.
    * @param {string} key
    */
   async delete(key) {
-    const hadValue = await this.has(key);
-    await this.#store.delete(this.#key(key));
-    return hadValue;
+    const name = this.#key(key);
+    const hasRemoved = (await this.#store.exists(name)) && (await this.#tryConditionalDelete(name));
+
+    // Only a plain delete works without a majority of the replicas, and wins over a delayed `set`.
+    await this.#store.delete(name);
+    return hasRemoved;
+  }
+
+  /** @param {string} name */
+  async #tryConditionalDelete(name) {
+    const clientTimeout = transports.get(this.#store)?.timeout ?? Infinity;
+    const timeout = Math.min(CONDITIONAL_DELETE_TIMEOUT, clientTimeout);
+
+    try {
+      await this.#store.delete(name, { ifExists: true, timeout });
+      return true;
+    } catch (error) {
+      if (error instanceof ConditionFailed || isTransient(error)) return false;
+      throw error;
+    }
   }
 
   async clear() {

@@ -30,7 +30,8 @@ export class KeyvStore extends KeyvStore_base {
      */
     set(key: string, value: string, ttl?: number): Promise<any>;
     /**
-     * A conditional delete would save a request, but it needs a majority of the replicas.
+     * Returns true only if this call is known to be the one that removed the value. Applications rely
+     * on that to redeem a one-time token.
      * @param {string} key
      */
     delete(key: string): Promise<boolean>;
