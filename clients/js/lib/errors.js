@@ -5,7 +5,7 @@ class StoreError extends Error {
   /** Whether the write may have happened in spite of the error. */
   mayBeApplied = false;
   /**
-   * If the request needs both of a key's two replicas, how long one has been down, in seconds.
+   * How long too many replicas are known to have been down for this request, in seconds.
    * @type {number | undefined}
    */
   downFor;
@@ -49,6 +49,20 @@ const NAMES = new Map(
     name,
   ]),
 );
+
+// A bundler may load the package twice while both copies share one client, as Next.js does. So
+// `instanceof` looks for a mark that is the same in every copy.
+for (const [kind, name] of NAMES) {
+  const mark = Symbol.for(`a3-store.${name}`);
+  Object.defineProperty(kind.prototype, mark, { value: true });
+  Object.defineProperty(kind, Symbol.hasInstance, {
+    value(/** @type {any} */ candidate) {
+      // An application's subclass inherits this method, but has no mark of its own.
+      if (this !== kind) return Function.prototype[Symbol.hasInstance].call(this, candidate);
+      return candidate?.[mark] === true;
+    },
+  });
+}
 
 const closedError = () => new StoreError("the client was closed", 0, "closed");
 

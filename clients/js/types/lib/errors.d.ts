@@ -18,7 +18,7 @@ export class StoreError extends Error {
     /** Whether the write may have happened in spite of the error. */
     mayBeApplied: boolean;
     /**
-     * If the request needs both of a key's two replicas, how long one has been down, in seconds.
+     * How long too many replicas are known to have been down for this request, in seconds.
      * @type {number | undefined}
      */
     downFor: number | undefined;
