@@ -36,6 +36,7 @@ const RULES = {
   key: ["a non-empty string", ["String"], (text) => text !== "" && isUnicode(text)],
   prefix: ["text", ["String"], isUnicode],
   after: ["text", ["String"], isUnicode],
+  cursor: ["the cursor of a change", ["String"], isUnicode],
   patch: ["an object", ["Object"]],
   options: ["an object such as { ttl: 60 }", ["Object"]],
   ttl: [

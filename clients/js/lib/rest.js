@@ -319,6 +319,7 @@ function eventReader() {
 }
 
 module.exports = {
+  ENTRY_METHODS,
   duration,
   entryOfItem,
   entryOfResponse,

@@ -10,8 +10,11 @@
  */
 /**
  * An event of a watch. `synced` follows the events that report the current state.
- * @typedef {{kind: "put", key: string, value: Buffer, version: string} | {kind: "delete", key:
- *   string, version: string} | {kind: "synced"}} Change
+ * Another watch can resume after the event from its `cursor`, which is undefined while the keys are
+ * being listed. An expiry is a `delete` with `expired` set.
+ * @typedef {{kind: "put", key: string, value: Buffer, version: string, expiresAt?: Date, cursor?:
+ *   string, text(): string, json(): any} | {kind: "delete", key: string, version: string, expired:
+ *   boolean, cursor?: string} | {kind: "synced", cursor?: string}} Change
  */
 /**
  * @typedef {object} Lock
@@ -39,8 +42,8 @@
  * @property {number} [attemptTimeout] The time limit for one attempt.
  * @property {Consistency} [consistency] The level of reads and plain writes. Below `linearizable`,
  *   a retried write may be applied twice.
- * @property {boolean} [failFast] Whether a call fails immediately if no cluster is running, or if a
- *   replica that it needs has been down for a long time.
+ * @property {boolean} [failFast] Whether a call fails immediately if every address refuses the
+ *   connection before any node has answered, or if replicas that it needs have long been down.
  * @property {boolean} [cancelOnClose] Whether `close()` also stops retries and the work of `lock`.
  * @property {(message: string) => void} [onWarning] Replaces `console.warn`.
  */

@@ -452,12 +452,16 @@ class Store {
   /**
    * Yields the current keys, `synced`, and then the changes. If it misses events, it catches up by
    * yielding what changed, followed by `synced` again.
+   *
+   * Given the `cursor` of an earlier change, it yields only the changes since then. If it cannot,
+   * it throws a `StoreError` with the code `watch-gone`.
    * @param {string} prefix
-   * @param {Level & Optional<{signal: AbortSignal}>} options The signal ends the watch.
+   * @param {Level & Optional<{cursor: string, signal: AbortSignal}>} options The signal ends the
+   *   watch.
    * @returns {AsyncGenerator<Change>}
    */
   watch(prefix = "", options = {}) {
-    const { signal } = checkWatch(prefix, options, "signal");
+    const { cursor, signal } = checkWatch(prefix, options, "cursor", "signal");
     const watch = this.#watch(prefix);
     onAbort(watch.signal, this.#closeAfterTest(watch));
 
@@ -465,9 +469,9 @@ class Store {
       /** @returns {AsyncGenerator<Change>} */ async function* () {
         const unlisten = onAbort(signal, () => watch.close());
         try {
-          for await (const found of watch.changes()) {
+          for await (const found of watch.changes(cursor || undefined)) {
             if (watch.signal.aborted) return;
-            yield changeOf(found);
+            yield changeOf(found, watch.cursor);
           }
         } finally {
           unlisten();

@@ -4,7 +4,7 @@
 const { StoreError, closedError, isTransient } = require("./errors.js");
 const { entries, readMany } = require("./many.js");
 const redirects = require("./redirects.js");
-const { sortable, target } = require("./rest.js");
+const { ENTRY_METHODS, sortable, target } = require("./rest.js");
 const { now, backoff, sleep } = require("./time.js");
 const { STREAM_IDLE_TIMEOUT } = require("./transport.js");
 
@@ -39,6 +39,10 @@ class Watch {
   /** The last reported state of each key. @type {Map<string, {version: string, hash: number}>} */
   #known = new Map();
   #freshUntil = 0;
+  /** All events up to this cursor have been reported. @type {string | undefined} */
+  cursor;
+  /** Whether the watch continues another one, whose keys it does not know. */
+  #isResumed = false;
 
   /**
    * @param {Transport} transport
@@ -76,11 +80,15 @@ class Watch {
   }
 
   /**
-   * Once it has yielded `synced`, it retries without a timeout.
+   * Once it has yielded `synced` or has resumed, it retries without a timeout.
+   * @param {string} [cursor] Where to resume.
    * @returns {AsyncGenerator<ReadResult | "synced">}
    */
-  async *changes() {
+  async *changes(cursor) {
     for (let wasRedirected = false; !this.signal.aborted; wasRedirected = true) {
+      this.cursor = wasRedirected ? undefined : cursor;
+      this.#isResumed = this.cursor !== undefined;
+
       const { signal } = (this.#clusterAbort = new AbortController());
       yield* this.#changesAt(this.#link.nodes, signal, wasRedirected);
     }
@@ -97,27 +105,27 @@ class Watch {
     const sendOptions = { signal, onResponse: ({ node }) => (sendOptions.firstNode = node) };
     this.#sendOptions = sendOptions;
 
-    let cursor;
     for (let attempt = 0; !signal.aborted; await backoff(attempt++, signal)) {
       let streamNode = (sendOptions.firstNode ??= nodes.defaultNode);
       try {
-        let isSynced = cursor !== undefined;
-        const path = target("/watch", { prefix: this.#prefix, cursor });
+        let isSynced = this.cursor !== undefined;
+        const path = target("/watch", { prefix: this.#prefix, cursor: this.cursor });
         for await (const { node, events } of this.#transport.events(path, sendOptions)) {
           streamNode = sendOptions.firstNode = node;
+          hasSynced ||= this.#isResumed;
           if (!events.length) continue;
 
           if (!isSynced) {
             // List only once the stream is open, so that it reports any change the listing misses.
             yield* this.#list();
             isSynced = hasSynced = true;
+            if (events[0].name === "cursor") this.cursor = events[0].id;
             this.#markFresh();
             yield "synced";
           }
 
           for (let start = 0; start < events.length; start += READS_MAX)
             yield* this.#readChanges(events.slice(start, start + READS_MAX));
-          for (const { id } of events) cursor = id ?? cursor;
           this.#markFresh();
 
           // If reads had to fail over to another node, this node's events will be late too.
@@ -131,7 +139,9 @@ class Watch {
       } catch (error) {
         this.#freshUntil = 0;
         if (signal.aborted) return;
-        if (error instanceof StoreError && error.status === 410) cursor = undefined;
+        // A listing cannot tell a resumed watch which keys have been deleted.
+        const isGone = error instanceof StoreError && error.status === 410;
+        if (isGone && !this.#isResumed) this.cursor = undefined;
         else if (!hasSynced || !isTransient(error)) throw error;
       }
 
@@ -180,8 +190,9 @@ class Watch {
       yield* this.#report(found);
   }
 
-  /** @param {{name: string, data: any}[]} events */
+  /** @param {{name: string, data: any, id?: string}[]} events */
   async *#readChanges(events) {
+    const cursorAfter = events.reduce((cursor, { id }) => id ?? cursor, this.cursor);
     let pending = events.filter(
       ({ name, data }) =>
         ["put", "delete", "expire"].includes(name) && !data.key_base64 && this.#isNew(data),
@@ -200,14 +211,30 @@ class Watch {
           !isLastAttempt &&
           sortable(data.version) > sortable(found.version) &&
           (name === "put" || found.entry);
+        const eventsOfKey = pending.filter(({ data }) => data.key === found.key);
+        const isSettled = !eventsOfKey.some(isAhead);
         pending = pending.filter((event) => event.data.key !== found.key || isAhead(event));
-        if (
-          found.version ? this.#isNew(found) : !pending.some(({ data }) => data.key === found.key)
-        )
-          yield* this.#report(found);
+
+        // Only the last change gets the new cursor, because a caller may stop after any of them.
+        if (!pending.length) this.cursor = cursorAfter;
+
+        if (this.#isResumed && !found.entry && !this.#known.has(found.key))
+          yield* deletionOfUnknownKey(eventsOfKey);
+        else if (found.version ? this.#isNew(found) : isSettled) yield* this.#report(found);
       }
     }
+    this.cursor = cursorAfter;
   }
+}
+
+/**
+ * Yields a key's last deletion, because an earlier watch may have reported a value.
+ * @param {{name: string, data: any}[]} events
+ * @returns {Generator<ReadResult>}
+ */
+function* deletionOfUnknownKey(events) {
+  const deletion = events.filter(({ name }) => name !== "put").pop();
+  if (deletion) yield { key: deletion.data.key, version: deletion.data.version };
 }
 
 /**
@@ -247,7 +274,8 @@ function mirror(watch, onChange, warn) {
     else remove(found.key);
 
     if (!isFilled || !onChange) return;
-    const notify = async () => onChange({ ...changeOf(found), key: found.key });
+    const change = Object.assign(changeOf(found, watch.cursor), { key: found.key });
+    const notify = async () => onChange(change);
     notify().catch((error) => warn(`got an error from onChange: ${error?.stack ?? error}`));
   }
 
@@ -285,14 +313,19 @@ function mirror(watch, onChange, warn) {
 
 /**
  * @param {ReadResult | "synced"} found
+ * @param {string | undefined} cursor
  * @returns {Change}
  */
-function changeOf(found) {
-  if (found === "synced") return { kind: "synced" };
+function changeOf(found, cursor) {
+  if (found === "synced") return { kind: "synced", cursor };
+
   const { key, entry, version } = found;
-  return entry
-    ? { kind: "put", key, value: entry.value, version }
-    : { kind: "delete", key, version };
+  // The last number of a version is odd only in the tombstone of an expired value.
+  if (!entry) return { kind: "delete", key, version, expired: /[13579bdf]$/.test(version), cursor };
+
+  const { value, expiresAt } = entry;
+  const put = { kind: "put", key, value, version, expiresAt, cursor };
+  return /** @type {Change} */ (Object.defineProperties(put, ENTRY_METHODS));
 }
 
 module.exports = { Watch, changeOf, mirror };

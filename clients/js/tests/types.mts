@@ -13,6 +13,10 @@ await store.putJson("a", entry?.json(), { ifMatch: entry?.version, onReceipt: re
   .catch(error => error instanceof ConditionFailed && error.version);
 const flags: Mirror = await store.mirror("flags/");
 await store.elect("leader", lock => lock.signal.aborted || flags.stale).close();
+for await (const change of store.watch("jobs/", { cursor: entry?.text() })) {
+  if (change.kind === "put") console.log(change.json(), change.expiresAt?.getTime(), change.cursor?.length);
+  if (change.kind === "delete") console.log(change.expired satisfies boolean);
+}
 session({ store: new SessionStore({ store }), secret: "secret" });
 new Keyv(new KeyvStore({ store }) satisfies KeyvStoreAdapter);
 

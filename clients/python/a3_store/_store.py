@@ -165,13 +165,16 @@ class Store:
         return _flatten(Listing(self._transport, prefix, limit, consistency, after=after).keys)
 
     def watch(
-        self, prefix: str = "", *, consistency: Consistency | None = None
+        self, prefix: str = "", *, cursor: str | None = None, consistency: Consistency | None = None
     ) -> Generator[Change, None, None]:
         """Yields the current keys, `synced`, and then the changes.
 
         If it misses events, it catches up by yielding what changed, followed by `synced` again.
+
+        Given the `cursor` of an earlier change, it yields only the changes since then. If it
+        cannot, it raises a `StoreError` with the code `watch-gone`.
         """
-        watch = Watch(self._transport, prefix, consistency)
+        watch = Watch(self._transport, prefix, consistency, cursor)
         return _flatten(watch.changes, watch.stop)
 
     def lock(

@@ -5,8 +5,8 @@ import math
 import os
 import time
 from collections.abc import Callable, Generator, ItemsView, Iterator, Mapping, ValuesView
-from dataclasses import dataclass
-from typing import Literal
+from dataclasses import dataclass, field, replace
+from typing import Any, Literal
 
 from . import _redirects
 from ._clock import monotonic
@@ -23,6 +23,8 @@ from ._transport import Transport
 PENDING_EVENT_TIMEOUT = 10
 # How many seconds a watch may take to reconnect before it counts as stale.
 RECONNECT_TIMEOUT = 2
+# How many seconds `synced` waits for the stream's first cursor, which a proxy may be buffering.
+FIRST_CURSOR_TIMEOUT = 1
 # Above this many keys, one batch replaces the individual reads.
 SINGLE_READS_MAX = 8
 
@@ -38,6 +40,18 @@ class Change:
     key: str = ""
     value: bytes = b""
     version: str = ""
+    expires_at: float | None = field(default=None, compare=False)
+    """The expiry time of a `put`, like `time.time()`."""
+    expired: bool = field(default=False, compare=False)
+    """Whether a `delete` reports that the value has expired."""
+    cursor: str | None = field(default=None, compare=False, repr=False)
+    """Where another watch can resume after this event. None while the keys are being listed."""
+
+    def text(self) -> str:
+        return self.value.decode()
+
+    def json(self) -> Any:
+        return json.loads(self.value)
 
 
 Updates = list[tuple[Change, Entry | None]]
@@ -50,12 +64,22 @@ class PendingEvent:
     version: str
     is_put: bool
     received_at: float
+    cursor_before: str | None
+    """The stream's cursor before the first unreported event of this key."""
     read_at: float = 0
 
 
 class Watch:
-    def __init__(self, transport: Transport, prefix: str, level: Consistency | None = None) -> None:
+    def __init__(
+        self,
+        transport: Transport,
+        prefix: str,
+        level: Consistency | None = None,
+        cursor: str | None = None,
+    ) -> None:
         check_type("the prefix", prefix, str)
+        if cursor is not None:
+            check_type("cursor", cursor, str)
         check_level(level, WATCH_LEVELS)
 
         self.transport = transport
@@ -68,7 +92,9 @@ class Watch:
         self.known: dict[str, tuple[str, int]] = {}
         """The version and value hash of each reported key. A restore can reuse a version."""
         self._pending_events: dict[str, PendingEvent] = {}
-        self._cursor: str | None = None
+        self._cursor = cursor or None
+        self._is_resumed = bool(cursor)
+        """Whether the watch continues another one, whose keys it does not know."""
         self._has_synced = False
 
         # The current connection.
@@ -120,19 +146,21 @@ class Watch:
                 self._disconnect()
                 self.routes = self.transport.routes
                 self._cursor = None
+                self._is_resumed = False
                 self._failures = 0
 
             try:
                 if not self._stream:
                     await self._connect()
                 elif self._listing:
-                    updates = await self._list(self._listing)
+                    updates = await self._list(self._listing, self._stream, redirected)
                 elif not (updates := await self._read_pending()):
                     await self._receive(self._stream, redirected)
             except StoreError as error:
                 self.fresh_until = -math.inf
                 self._disconnect()
-                if error.status == 410:
+                # A listing cannot tell a resumed watch which keys have been deleted.
+                if error.status == 410 and not self._is_resumed:
                     self._cursor = None
                 elif self.routes is self.transport.routes and not (
                     error.is_transient and self._has_synced
@@ -159,6 +187,7 @@ class Watch:
         self._stop_stream = Signal(self.stop)
         self._node = request.answered_by or 0
         self._stop_stream.listen(self._stream.close)
+        self._has_synced |= self._is_resumed
 
         # List only once the stream is open, so that it reports any change the listing misses.
         if self._cursor is None:
@@ -176,7 +205,7 @@ class Watch:
         self._failures += 1
         self.fresh_until = min(self.fresh_until, monotonic() + RECONNECT_TIMEOUT)
 
-    async def _list(self, listing: Listing) -> Updates:
+    async def _list(self, listing: Listing, stream: Stream, redirected: Signal) -> Updates:
         """Processes the next page of the listing.
 
         Even older versions are accepted, because the cluster may have been restored or replaced.
@@ -185,13 +214,16 @@ class Watch:
             self._missing.difference_update(entry.key for entry in entries)
             return self._record({entry.key: (entry, entry.version) for entry in entries})
 
+        if self._cursor is None:
+            await self._receive(stream, redirected, FIRST_CURSOR_TIMEOUT)
+
         updates = self._record(await self._read(sorted(self._missing)))
         self._listing = None
         self._has_synced = True
         self.fresh_until = monotonic() + STREAM_IDLE_TIMEOUT
-        return [*updates, (Change("synced"), None)]
+        return [*updates, (Change("synced", cursor=self._reported_cursor()), None)]
 
-    async def _receive(self, stream: Stream, redirected: Signal) -> None:
+    async def _receive(self, stream: Stream, redirected: Signal, timeout: float = math.inf) -> None:
         """Waits for events, but only until the next read is due."""
         read_job = self._read_job = self._read_job or self.io.spawn(
             stream.read(), self._stop_stream
@@ -199,7 +231,8 @@ class Watch:
         next_read_at = min(
             (event.read_at for event in self._pending_events.values()), default=math.inf
         )
-        await self.io.wait(read_job, self.stop, redirected, timeout=next_read_at - monotonic())
+        timeout = min(timeout, next_read_at - monotonic())
+        await self.io.wait(read_job, self.stop, redirected, timeout=timeout)
         if not read_job.is_set:
             return
         if read_job.error or not read_job.value:
@@ -221,41 +254,52 @@ class Watch:
     def _schedule_read(self, event: dict[str, str]) -> None:
         data = json.loads(event["data"])
         key = key_of(data)
-        version = sortable(data["version"])
-        if not self._is_new(key, version):
+        version = data["version"]
+        if not self._is_new(key, sortable(version)):
             return
 
-        incoming = PendingEvent(version, event["event"] == "put", monotonic())
+        incoming = PendingEvent(version, event["event"] == "put", monotonic(), self._cursor)
         previous = self._pending_events.get(key, incoming)
-        newest = previous if previous.version > version else incoming
+        newest = previous if sortable(previous.version) > sortable(version) else incoming
         newest.received_at = incoming.received_at
+        newest.cursor_before = previous.cursor_before
         newest.read_at = 0
         self._pending_events[key] = newest
 
     async def _read_pending(self) -> Updates:
         now = monotonic()
+        earlier_cursor = self._reported_cursor()
         found = await self._read(
             [key for key, event in self._pending_events.items() if event.read_at <= now]
         )
 
+        updates: Updates = []
         for key, (entry, version) in found.items():
             event = self._pending_events[key]
             age = now - event.received_at
             if (
-                sortable(version) >= event.version
+                sortable(version) >= sortable(event.version)
                 or not (event.is_put or entry)
                 or age > PENDING_EVENT_TIMEOUT
             ):
                 del self._pending_events[key]
+                if self._is_resumed and not entry and key not in self.known:
+                    updates += _deletion_of_unknown_key(key, event, version)
             event.read_at = monotonic() + min(0.005 + age / 2, 1)
 
-        return self._record(
+        updates += self._record(
             {
                 key: (entry, version)
                 for key, (entry, version) in found.items()
                 if not version or self._is_new(key, sortable(version))
             }
         )
+        return _with_cursors(updates, earlier_cursor, self._reported_cursor())
+
+    def _reported_cursor(self) -> str | None:
+        """Returns the latest cursor that is before all pending events."""
+        oldest = next(iter(self._pending_events.values()), None)
+        return oldest.cursor_before if oldest else self._cursor
 
     async def _read(self, keys: list[str]) -> dict[str, ReadResult]:
         if len(keys) > SINGLE_READS_MAX:
@@ -271,11 +315,37 @@ class Watch:
         for key, (entry, version) in found.items():
             if entry and self.known.get(key) != (state := _state_of(entry)):
                 self.known[key] = state
-                updates.append((Change("put", key, entry.value, version), entry))
+                updates.append((Change("put", key, entry.value, version, entry.expires_at), entry))
             elif not entry and key in self.known:
                 del self.known[key]
-                updates.append((Change("delete", key, version=version), None))
+                updates.append((_deletion(key, version), None))
         return updates
+
+
+def _deletion(key: str, version: str) -> Change:
+    # The last number of a version is odd only in the tombstone of an expired value.
+    expired = bool(version) and int(version[-1], 16) % 2 == 1
+    return Change("delete", key, version=version, expired=expired)
+
+
+def _deletion_of_unknown_key(key: str, event: PendingEvent, found_version: str) -> Updates:
+    """Reports that a key has no value, because an earlier watch may have reported one."""
+    if not event.is_put:
+        return [(_deletion(key, event.version), None)]
+
+    # A newer tombstone has an event of its own. An older one means that the put has failed.
+    if found_version and sortable(found_version) < sortable(event.version):
+        return [(_deletion(key, found_version), None)]
+    return []
+
+
+def _with_cursors(updates: Updates, before: str | None, after: str | None) -> Updates:
+    """Gives only the last update the new cursor, because a caller may stop after any of them."""
+    last = len(updates) - 1
+    return [
+        (replace(change, cursor=after if index == last else before), entry)
+        for index, (change, entry) in enumerate(updates)
+    ]
 
 
 def _state_of(entry: Entry) -> tuple[str, int]:

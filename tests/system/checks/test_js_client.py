@@ -38,7 +38,7 @@ def test_calls() -> None:
     """Arguments, errors, conditions, batches, mirrors, elections, `close` and sessions."""
     install(SESSIONS, KEYV)
     for name in ("calls", "released", "applications", "redirects", "listings", "large-values", "mixed-values", "outcomes",
-                 "last-attempt", "late-answers", "secured"):
+                 "last-attempt", "late-answers", "secured", "watch-cursors", "loaded-twice"):
         beside_cluster("node", "--test-reporter=spec", f"{name}.test.mjs")
 
 
@@ -94,6 +94,12 @@ def test_keyv() -> None:
     """The adapter passes Keyv's official test suite."""
     install(KEYV, "@keyv/test-suite@2.1.2", "vitest@4.1.12")
     say(beside_cluster("node_modules/.bin/vitest", "run", "keyv.test.mjs"))
+
+
+def test_keyv_races() -> None:
+    """No token is redeemed twice, with two or three copies and with a node down."""
+    install(SESSIONS, KEYV)
+    say(run("node", "--test-reporter=spec", "keyv-races.test.mjs", timeout=300))
 
 
 @pytest.mark.parametrize("version", ["4.5.4", "5.6.0", "6.2.0"])

@@ -23,7 +23,7 @@ def test_calls(tmp_path: pathlib.Path) -> None:
     """Tests the blocking and async client APIs, closing, forking, and the Django cache backend."""
     run_tests(tmp_path, "test_calls.py", "test_lifetimes.py", "test_released.py", "test_django.py", "test_applications.py",
               "test_listings.py", "test_lock_contexts.py", "test_enums.py", "test_outcomes.py", "test_last_attempt.py",
-              "test_late_answers.py", "-k", "not new_project and not topology_change")
+              "test_late_answers.py", "test_watch_cursors.py", "-k", "not new_project and not topology_change")
 
 
 def test_held_writes(tmp_path: pathlib.Path) -> None:
@@ -34,6 +34,11 @@ def test_held_writes(tmp_path: pathlib.Path) -> None:
 def test_django_fallback(tmp_path: pathlib.Path) -> None:
     """Django's cache falls back to `quorum` when a linearizable write is slow or fails."""
     run_tests(tmp_path, "test_django_fallback.py")
+
+
+def test_django_races(tmp_path: pathlib.Path) -> None:
+    """No save undoes a logout and no token is redeemed twice, with two or three copies and with a node down."""
+    run_tests(tmp_path, "test_django_races.py")
 
 
 def test_slow_links(tmp_path: pathlib.Path) -> None:

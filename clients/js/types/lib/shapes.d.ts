@@ -14,18 +14,27 @@ export type Entry = {
 };
 /**
  * An event of a watch. `synced` follows the events that report the current state.
+ * Another watch can resume after the event from its `cursor`, which is undefined while the keys are
+ * being listed. An expiry is a `delete` with `expired` set.
  */
 export type Change = {
     kind: "put";
     key: string;
     value: Buffer;
     version: string;
+    expiresAt?: Date;
+    cursor?: string;
+    text(): string;
+    json(): any;
 } | {
     kind: "delete";
     key: string;
     version: string;
+    expired: boolean;
+    cursor?: string;
 } | {
     kind: "synced";
+    cursor?: string;
 };
 export type Lock = {
     /**
@@ -75,8 +84,8 @@ export type Options = {
      */
     consistency?: Consistency | undefined;
     /**
-     * Whether a call fails immediately if no cluster is running, or if a
-     * replica that it needs has been down for a long time.
+     * Whether a call fails immediately if every address refuses the
+     * connection before any node has answered, or if replicas that it needs have long been down.
      */
     failFast?: boolean | undefined;
     /**

@@ -176,11 +176,16 @@ export class Store {
     /**
      * Yields the current keys, `synced`, and then the changes. If it misses events, it catches up by
      * yielding what changed, followed by `synced` again.
+     *
+     * Given the `cursor` of an earlier change, it yields only the changes since then. If it cannot,
+     * it throws a `StoreError` with the code `watch-gone`.
      * @param {string} prefix
-     * @param {Level & Optional<{signal: AbortSignal}>} options The signal ends the watch.
+     * @param {Level & Optional<{cursor: string, signal: AbortSignal}>} options The signal ends the
+     *   watch.
      * @returns {AsyncGenerator<Change>}
      */
     watch(prefix?: string, options?: Level & Optional<{
+        cursor: string;
         signal: AbortSignal;
     }>): AsyncGenerator<Change>;
     /**
