@@ -233,8 +233,8 @@ class Cache(BaseCache):
             self._mark_logout(key, version)
             return self._delete(name, attempts=1)
 
-        # The fallback cannot return True, so one stall or one paused node must not lead to it.
-        return self._delete(name, attempts=2)
+        # The fallback cannot return True, so a stall or one degraded node must not lead to it.
+        return self._delete(name, attempts=3)
 
     def _delete(self, name: str, *, attempts: int) -> bool:
         """Returns True only if this call is known to be the one that removed the value.

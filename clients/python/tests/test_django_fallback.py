@@ -130,12 +130,12 @@ def test_logout_writes_its_marker_and_falls_back_after_one_attempt(node: FakeNod
     assert list(node.values) == [SESSION + "/ended"]
 
 
-def test_delete_falls_back_after_two_attempts(node: FakeNode) -> None:
+def test_delete_falls_back_after_three_attempts(node: FakeNode) -> None:
     node.values["key"] = b"1"
 
     node.cache(attempt_timeout=0.5).delete("key")
 
-    assert node.levels == ["linearizable", "linearizable", "quorum"]
+    assert node.levels == ["linearizable"] * 3 + ["quorum"]
     assert not node.values
 
 
@@ -200,7 +200,7 @@ def test_delete_does_not_claim_a_value_that_another_may_have_removed(node: FakeN
 def test_abandoned_delete_holds_back_a_put_but_no_delete(node: FakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
     hold_seconds = 3
     monkeypatch.setattr("a3_store._held_writes.DEADLINE_MARGIN", hold_seconds)
-    cache = node.cache()
+    cache = node.cache(attempt_timeout=0.3)
     started_at = time.monotonic()
 
     cache.delete("key")

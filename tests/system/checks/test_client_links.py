@@ -222,13 +222,14 @@ def test_long_outage_of_a_majority(project: Project) -> None:
         check(reports_long_outage("GET", "/kv"), "so does a listing")
         check(reports_long_outage("POST", "/batch", b'{"ops": [{"op": "add", "key": "key"}]}'), "so does a batch")
 
-        calls: dict[str, list[object]] = {"add": ["key", 1], "get": ["key"], "put": ["key", "value"]}
+        calls = {"add": ["key"], "get": ["key"], "put": ["key", "value"]}
         for kind in KINDS:
             with project.client(kind, urls(cluster)) as client:
                 pytest.raises(Raised, client, "get", "key")  # This call also waits for the process to start.
                 for call, arguments in calls.items():
                     started_at = time.monotonic()
-                    pytest.raises(Raised, client, call, *arguments)
+                    with pytest.raises(Raised):
+                        client(call, *arguments)
                     seconds = time.monotonic() - started_at
                     check(seconds < 3, f"{kind}: {call} fails after {seconds:.2f} s, long before its timeout")
 
