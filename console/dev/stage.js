@@ -105,7 +105,7 @@ export class Stage {
     attribute(this.#values.parentNode, "transform", `translate(${left})`);
     attribute(this.#legend, "transform", `translate(${Math.min(left, this.root.firstChild.viewBox.baseVal.width - x - width)})`);
     // Once the label of a band has scrolled away, only its color would tell the value.
-    const passed = this.#marks.filter(mark => mark.x < left + NAMES && ["stored", "gap"].includes(mark.kind));
+    const passed = this.#marks.filter(mark => mark.x < left + NAMES && ["stored", "gap", "left"].includes(mark.kind));
     const known = passed.slice(passed.findLastIndex(mark => !mark.node) + 1);
     replace(this.#values, ...[...new Map(known.map(mark => [mark.y, mark]))].map(([y, mark]) => svg("text", { x: 12, y: y + 20 }, held(mark))));
     this.#showNotes(left + NAMES, left + this.root.clientWidth / this.#scale);

@@ -104,6 +104,8 @@ pub enum EventKind {
     HintRemoved,
     Fault,
     Healed,
+    /// The node has left the cluster, so its record and its hints no longer count.
+    Left,
     /// Some events are missing, so the node's stored record is unknown until its next `Stored`
     /// event.
     #[default]
@@ -188,6 +190,11 @@ impl TimelineEvent {
     pub(crate) fn is_message(&self) -> bool {
         use EventKind::{Lost, Received, Reply, Sent};
         matches!(self.kind, Sent | Received | Reply | Lost)
+    }
+
+    /// Whether this replaces what is known about a node's record.
+    pub(crate) fn changes_record(&self) -> bool {
+        matches!(self.kind, EventKind::Stored | EventKind::Gap | EventKind::Left)
     }
 
     /// Whether this is an acceptor's vote on a ballot.

@@ -80,6 +80,8 @@ pub(crate) enum Observation<'a> {
         text: &'a str,
     },
     Gap(GapReason),
+    /// The node has left the cluster.
+    Left,
 }
 
 impl Observation<'_> {

@@ -99,6 +99,32 @@ async fn old_version_is_an_anomaly_only_if_the_newer_write_was_acknowledged_firs
 }
 
 #[tokio::test]
+async fn lane_ends_when_its_node_leaves() {
+    let recording = Recording::new();
+    recording.store(1, b"blue");
+    recording.timeline().await;
+
+    recording.collector.remove_member(N2);
+    recording.collector.remove_member(N2);
+
+    let timeline = recording.timeline().await;
+    let kinds: Vec<_> = timeline.events.iter().map(|event| event.kind).collect();
+    assert_eq!(timeline.nodes, ["n1", "n2"]);
+    assert_eq!(kinds, [EventKind::Stored, EventKind::Left]);
+    assert!(draw(&timeline).contains(">left the cluster<"));
+}
+
+#[tokio::test]
+async fn former_member_has_no_lane_if_it_never_saw_the_key() {
+    let recording = Recording::new();
+    recording.run(PUT, 1);
+
+    recording.collector.remove_member(N2);
+
+    assert_eq!(recording.timeline().await.nodes, ["n1"]);
+}
+
+#[tokio::test]
 async fn retries_and_dropped_responses_prove_nothing() {
     let recording = Recording::new();
     recording.run(PUT, 2);

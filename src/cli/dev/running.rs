@@ -108,7 +108,7 @@ impl RunningCluster {
         Ok(())
     }
 
-    /// Tells the timeline collector which faults are currently active.
+    /// Tells the timeline collector which faults are currently active, and which nodes have left.
     fn record_faults(&self) {
         let state = DevState {
             nodes: self.cluster.node_rows(),
@@ -116,6 +116,9 @@ impl RunningCluster {
             ..DevState::default()
         };
         self.cluster.collector.set_faults(timeline::active_faults(&state));
+        for row in state.nodes.iter().filter(|row| row.has_left) {
+            self.cluster.collector.remove_member(NodeNum(row.node));
+        }
     }
 
     /// Prints the new log lines that are meant for the terminal.

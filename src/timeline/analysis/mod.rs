@@ -128,6 +128,11 @@ impl<'a> Narrator<'a> {
             Observation::Gap(reason) => {
                 simple_event(EventKind::Gap, "not recorded", gap_text(node, reason))
             }
+            Observation::Left => simple_event(
+                EventKind::Left,
+                "left the cluster",
+                format!("{node} leaves the cluster"),
+            ),
         }
     }
 }

@@ -60,7 +60,7 @@ pub(super) fn confirmations(
                 first_stored_at.entry(copy.version).or_insert(entry.at);
                 version_by_node.insert(entry.node, copy.version);
             }
-            Observation::Row { copy: None, .. } | Observation::Gap(_) => {
+            Observation::Row { copy: None, .. } | Observation::Gap(_) | Observation::Left => {
                 version_by_node.remove(&entry.node);
             }
             Observation::Sent { to, kind: MessageKind::ReadRepair, subject } => {

@@ -32,16 +32,14 @@ impl Figure<'_> {
 
     pub(super) fn draw_bands(&mut self) {
         for (&node, &y) in &self.geometry.band_y {
-            let baseline = Stroke::solid(Paint::FAINT, 2.0);
-            self.canvas.line(Layer::Shading, (LEFT_MARGIN, y), (self.geometry.right, y), baseline);
-
             let affects_node =
                 |event: &TimelineEvent| event.node.as_deref().is_none_or(|name| name == node);
-            let is_change = |event: &TimelineEvent| {
-                affects_node(event) && matches!(event.kind, EventKind::Stored | EventKind::Gap)
-            };
+            let is_change = |event: &TimelineEvent| affects_node(event) && event.changes_record();
+            let segments = self.segments(y, BAND_HEIGHT, is_change);
+            self.draw_baseline(y, &segments);
+
             let has_votes = self.events.iter().any(|event| affects_node(event) && event.is_vote());
-            for (index, mut area) in self.segments(y, BAND_HEIGHT, is_change) {
+            for (index, mut area) in segments {
                 let event = &self.events[index];
                 if let Some(&deadline) = self.geometry.deadline_x.get(&index) {
                     self.draw_expired_band(event, Area { left: deadline, ..area });
@@ -50,6 +48,19 @@ impl Figure<'_> {
                 self.draw_band(event, area, !has_votes);
             }
         }
+    }
+
+    /// Draws a node's thin line, except where the node has left. `segments` run from right to left.
+    fn draw_baseline(&mut self, y: f32, segments: &[(usize, Area)]) {
+        let stroke = Stroke::solid(Paint::FAINT, 2.0);
+        let mut right = self.geometry.right;
+        for (index, area) in segments {
+            if self.events[*index].kind == EventKind::Left {
+                self.canvas.line(Layer::Shading, (area.right, y), (right, y), stroke);
+                right = area.left;
+            }
+        }
+        self.canvas.line(Layer::Shading, (LEFT_MARGIN, y), (right, y), stroke);
     }
 
     /// Draws the time during which a value is still on the disk, but has passed its deadline.
@@ -80,6 +91,11 @@ impl Figure<'_> {
     fn draw_band(&mut self, event: &TimelineEvent, area: Area, is_free: bool) {
         let (background, paint, font) = match event.kind {
             EventKind::Gap => (Paint::BACKGROUND, Paint::MUTED, Font::PLAIN),
+            EventKind::Left => {
+                let position = (area.left + 7.0, area.y);
+                self.canvas.text(Layer::Labels, position, &event.label, Font::PLAIN, Paint::MUTED);
+                return;
+            }
             _ if event.version.is_none() => return,
             _ if event.tombstone => (Paint::FAINT, Paint::FOREGROUND, Font::PLAIN),
             _ => (self.palette.paint(event), Paint::VALUE_TEXT, Font::STRONG),
@@ -126,7 +142,8 @@ impl Figure<'_> {
             let is_change = |event: &TimelineEvent| {
                 let is_hint = matches!(event.kind, EventKind::Hinted | EventKind::HintRemoved)
                     && event.peer.as_deref() == Some(target);
-                event.node.as_deref() == Some(node) && (is_hint || event.kind == EventKind::Gap)
+                let ends_all_hints = matches!(event.kind, EventKind::Gap | EventKind::Left);
+                event.node.as_deref() == Some(node) && (is_hint || ends_all_hints)
             };
 
             for (index, area) in self.segments(y, HINT_HEIGHT, is_change) {

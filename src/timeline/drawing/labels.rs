@@ -48,7 +48,7 @@ pub(super) fn contents_label(event: &TimelineEvent) -> String {
     let absence = if event.expired { EXPIRED } else { "tombstone" };
     let value = short_value(event).unwrap_or_else(|| absence.to_owned());
     match (event.kind, event.rank, &event.peer) {
-        (EventKind::Gap, ..) => event.label.clone(),
+        (EventKind::Gap | EventKind::Left, ..) => event.label.clone(),
         (EventKind::Hinted, _, Some(target)) => format!("hint for {target}: {value}"),
         (_, Some(_), _) => value,
         _ => String::new(),

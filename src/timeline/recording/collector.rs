@@ -36,7 +36,8 @@ pub struct Collector(Arc<Mutex<CollectorState>>);
 #[derive(Default)]
 struct CollectorState {
     history: KeyHistories,
-    nodes: BTreeSet<NodeNum>,
+    /// The nodes that have started, and have not left the cluster since.
+    members: BTreeSet<NodeNum>,
     /// The open streams, keyed by the moment they were connected.
     streams: BTreeMap<Moment, NodeStream>,
 }
@@ -61,7 +62,7 @@ impl Collector {
         let id = now();
 
         let mut state = self.0.lock();
-        let is_first_start = state.nodes.insert(node);
+        let is_first_start = state.members.insert(node);
         // We don't know the disk's history if it has data from an earlier run, or if its data was
         // deleted while the node was down.
         if has_data == is_first_start {
@@ -82,6 +83,14 @@ impl Collector {
 
     pub fn set_faults(&self, active: Vec<ActiveFault>) {
         self.0.lock().history.set_faults(active, now());
+    }
+
+    /// Ends the lane of a node that has left the cluster. Repeated calls have no effect.
+    pub fn remove_member(&self, node: NodeNum) {
+        let mut state = self.0.lock();
+        if state.members.remove(&node) {
+            state.history.add_departure(node, now());
+        }
     }
 
     /// Waits until `nodes` have reported everything that they observed before this call and have
@@ -149,10 +158,15 @@ impl Collector {
                     .insert(0, TimedObservation { observation: trimmed, ..observations[0] });
             }
 
-            let timeline = analysis::build_timeline(key, &state.nodes, &observations, unix_ms);
+            // The faults and gaps of a former member matter only if it has a lane.
+            let lanes = state.lanes(&observations);
+            observations
+                .retain(|entry| lanes.contains(&entry.node) || entry.observation == trimmed);
+
+            let timeline = analysis::build_timeline(key, &lanes, &observations, unix_ms);
             let bytes: usize =
                 timeline.events.iter().map(TimelineEvent::estimated_json_bytes).sum();
-            let middle = observations[observations.len() / 2].at;
+            let middle = observations.get(observations.len() / 2)?.at;
             if bytes <= TIMELINE_BYTES_MAX || middle <= since {
                 return Some(timeline);
             }
@@ -213,6 +227,12 @@ impl Collector {
 }
 
 impl CollectorState {
+    /// Returns the current members, and the nodes that leave during these observations.
+    fn lanes(&self, observations: &[TimedObservation<'_>]) -> BTreeSet<NodeNum> {
+        let departures = observations.iter().filter(|entry| entry.observation == Observation::Left);
+        departures.map(|entry| entry.node).chain(self.members.iter().copied()).collect()
+    }
+
     /// Handles all complete frames in `bytes`, and returns the number of bytes left over.
     fn receive(&mut self, id: Moment, mut bytes: &[u8]) -> usize {
         let Some(stream) = self.streams.get_mut(&id) else { return 0 };

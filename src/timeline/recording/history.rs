@@ -27,7 +27,7 @@ const RECENT_ENTRY_COUNT: usize = 500;
 const LOG_TRIM_THRESHOLD_BYTES: usize = 8 << 10;
 /// The estimated overhead per key in the hash map, including the map's spare capacity.
 const KEY_OVERHEAD_BYTES: usize = 200;
-/// The maximum length of the fault list and of the gap list, which all keys share.
+/// The maximum length of the lists of faults, gaps and departures, which all keys share.
 const CLUSTER_EVENTS_MAX: usize = 1000;
 /// How many recent faults are always shown, even if nothing happened to the key during them.
 const RECENT_FAULT_COUNT: usize = 2;
@@ -158,6 +158,7 @@ pub(crate) struct KeyHistories {
     evicted_keys: Vec<u64>,
     faults: VecDeque<FaultSpan>,
     gaps: VecDeque<TimedObservation<'static>>,
+    departures: VecDeque<TimedObservation<'static>>,
 }
 
 impl KeyHistories {
@@ -251,6 +252,19 @@ impl KeyHistories {
         self.gaps.push_back(TimedObservation { at, node, observation: Observation::Gap(reason) });
     }
 
+    /// Records that a node has left the cluster.
+    pub(super) fn add_departure(&mut self, node: NodeNum, at: Moment) {
+        if self.departures.len() >= CLUSTER_EVENTS_MAX {
+            self.departures.pop_front();
+        }
+        self.departures.push_back(TimedObservation { at, node, observation: Observation::Left });
+    }
+
+    /// Whether the node left the cluster after `start`, but before `end`.
+    fn has_left_between(&self, node: NodeNum, start: Moment, end: Moment) -> bool {
+        self.departures.iter().any(|left| left.node == node && start <= left.at && left.at < end)
+    }
+
     /// Ends the recorded faults that are no longer active, and starts the ones that are new.
     pub(super) fn set_faults(&mut self, mut active: Vec<ActiveFault>, now: Moment) {
         for span in self.faults.iter_mut().filter(|span| span.healed_at.is_none()) {
@@ -279,7 +293,7 @@ impl KeyHistories {
     }
 
     /// Returns what happened to a key between `since` and `until`, in chronological order. This
-    /// includes the relevant faults and gaps.
+    /// includes the relevant faults, departures and gaps.
     pub(crate) fn observations(
         &self,
         key: &[u8],
@@ -292,8 +306,9 @@ impl KeyHistories {
         let mut observations = Vec::new();
         for LogEntry { at, node, encoded, .. } in snapshot_and_entries_from(&log.entries(), from) {
             match postcard::from_bytes(encoded) {
-                // A hint that was already removed is not part of the initial state.
+                // The initial state has neither removed hints nor the disks of former members.
                 Ok(Observation::Hint { copy: None, .. }) if at < from => {}
+                _ if self.has_left_between(node, at, from) => {}
                 Ok(observation) if at <= until.max(from) => {
                     observations.push(TimedObservation { at, node, observation })
                 }
@@ -302,15 +317,27 @@ impl KeyHistories {
         }
         observations.sort_by_key(|entry| entry.at);
 
-        let first = *observations.first()?;
-        let faults = self.faults_during(&observations, from.max(first.at));
+        let start = from.max(observations.first()?.at);
+        let faults = self.faults_during(&observations, start);
         let gaps: Vec<_> = self
             .gaps
             .iter()
             .copied()
             .filter(|gap| !is_superseded(gap, &observations, from))
+            .filter(|gap| !self.has_left_between(gap.node, gap.at, start))
             .collect();
-        observations.extend(faults.into_iter().chain(gaps));
+        observations.extend(faults);
+
+        // A node that only carries an old record into the timeline before it leaves gets no lane.
+        let recent: Vec<_> =
+            observations.iter().copied().filter(|entry| entry.at >= from).collect();
+        let departures: Vec<_> = self
+            .departures
+            .iter()
+            .copied()
+            .filter(|left| left.at >= start && is_involved(left.node, &recent))
+            .collect();
+        observations.extend(departures.into_iter().chain(gaps));
         observations.sort_by_key(|entry| entry.at);
 
         if log.complete_from > 0 {
@@ -348,6 +375,14 @@ impl KeyHistories {
         }
         faults
     }
+}
+
+/// Whether the node made one of these observations, or was sent a message in one.
+fn is_involved(node: NodeNum, observations: &[TimedObservation<'_>]) -> bool {
+    observations.iter().any(|entry| {
+        entry.node == node
+            || matches!(entry.observation, Observation::Sent { to, .. } if to == node)
+    })
 }
 
 /// Whether the node reported its record after `gap` but before `from`. If so, the record is known

@@ -24,7 +24,7 @@ enum State<'a> {
 impl<'a> State<'a> {
     fn changed_by(index: usize, event: &'a TimelineEvent) -> Option<Self> {
         match event.kind {
-            EventKind::Stored => Some(Self::Record(&event.node)),
+            EventKind::Stored | EventKind::Left => Some(Self::Record(&event.node)),
             EventKind::Gap => Some(Self::Gap(&event.node)),
             EventKind::Hinted | EventKind::HintRemoved => {
                 Some(Self::Hint { holder: &event.node, target: &event.peer })

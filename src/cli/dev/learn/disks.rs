@@ -26,6 +26,10 @@ fn node_line(timeline: &Timeline, node: &str, since_ms: u64) -> String {
         match (event.kind, &event.peer) {
             (EventKind::Stored, _) => changes.push(describe_change(event)),
             (EventKind::Gap, _) => changes.push("(not recorded)".into()),
+            (EventKind::Left, _) => {
+                changes.push("(left the cluster)".into());
+                hints.clear();
+            }
             (EventKind::Hinted, Some(target)) => {
                 hints.insert(target);
             }

@@ -131,7 +131,7 @@ fn render_text(story: &Story) -> String {
     for (event, count) in story.events() {
         let indent = match event.kind {
             EventKind::Request | EventKind::Response => "",
-            EventKind::Fault | EventKind::Healed | EventKind::Gap => "-- ",
+            EventKind::Fault | EventKind::Healed | EventKind::Left | EventKind::Gap => "-- ",
             EventKind::Stored | EventKind::Hinted | EventKind::HintRemoved => "  * ",
             _ => "    ",
         };

@@ -174,7 +174,7 @@ impl<'a> Cursor<'a, '_> {
         if !geometry.end_by_start.contains_key(&index) {
             geometry.right = geometry.right.max(self.x + geometry.min_width(index, event) + 4.0);
         }
-        if matches!(event.kind, EventKind::Stored | EventKind::Gap) {
+        if event.changes_record() {
             self.records.insert(node, index);
         }
     }
@@ -233,7 +233,7 @@ fn label_widths(event: &TimelineEvent) -> Vec<(Track<'_>, f32)> {
     match event.kind {
         EventKind::Stored if event.expired && event.cause == Some(Cause::Expiry) => vec![band],
         EventKind::Stored => [band].into_iter().chain(caption).collect(),
-        EventKind::Gap => vec![band],
+        EventKind::Gap | EventKind::Left => vec![band],
         EventKind::Fault | EventKind::Healed => vec![(Track::Band, 0.0)],
         EventKind::Hinted | EventKind::HintRemoved => {
             vec![(Track::Hint(event.peer.as_deref()), Font::SMALL.width(&contents) + 14.0)]

@@ -191,7 +191,7 @@ fn find_bands(events: &[TimelineEvent]) -> Vec<bool> {
     let mut has_band = BTreeMap::new();
     let mut is_on_band = Vec::new();
     for event in events {
-        if matches!(event.kind, EventKind::Stored | EventKind::Gap) {
+        if event.changes_record() {
             // A gap without a node applies to all of them.
             if event.node.is_none() {
                 has_band.clear();
