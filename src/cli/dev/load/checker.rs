@@ -139,13 +139,27 @@ impl CounterChecker {
         {
             self.totals.stale_reads += 1;
             self.counts_for_second(now_ms).stale_reads += 1;
-            self.totals.last_stale_read = vec![
-                self.increments[missed].write_operation(),
-                self.increments[id].read_operation(),
-            ];
+            self.totals.last_stale_read = self.stale_read_example(missed, id);
         }
 
         (id, format!("{count} (addition {id})"))
+    }
+
+    /// Returns the write of the increment `missed`, and the read of `reader` that did not see it.
+    fn stale_read_example(&self, missed: usize, reader: usize) -> Vec<CounterOperation> {
+        let mut write = self.increments[missed].write_operation();
+        let mut read = self.increments[reader].read_operation();
+
+        // Both sides of a partition keep counting, so the older value need not have a lower count.
+        // The ID that is stored with the count then tells the two apart.
+        if read.value >= write.value
+            && let Some(found) = self.increments[reader].parent
+        {
+            let writer = self.increments[found].node;
+            write.text += &format!(" (addition {missed})");
+            read.text += &format!(" (addition {found}), an older value from n{writer}");
+        }
+        vec![write, read]
     }
 
     pub(super) fn on_refused_read(&mut self, attempt: IncrementAttempt, reason: &str, now_ms: u64) {
@@ -452,6 +466,22 @@ mod tests {
         assert_eq!(
             texts(&history.judge.report(0..0).last_stale_read),
             ["n1 writes 1", "n3 reads 0"]
+        );
+    }
+
+    #[test]
+    fn stale_read_of_an_equal_count_shows_both_stored_values() {
+        let mut history = History::new();
+        let isolated = history.read(3, None);
+        let newer = history.read(1, None);
+        history.acknowledge(&isolated, 1);
+        history.acknowledge(&newer, 2);
+
+        history.read(3, Some((1, &isolated)));
+
+        assert_eq!(
+            texts(&history.judge.report(0..0).last_stale_read),
+            ["n1 writes 1 (addition 1)", "n3 reads 1 (addition 0), an older value from n3"]
         );
     }
 
