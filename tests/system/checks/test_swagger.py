@@ -19,8 +19,8 @@ def drive(browser, node):
     swagger.first_value(page, node)
     extra = [url for url in browser.asked if "/kv/" in url and "?" in url]
     check(not extra, f"what was not filled in is not sent {extra or ''}".rstrip())
-    for visit in (swagger.accented_text, swagger.mistyped_parameter, swagger.merge_patch, swagger.curl_of_head,
-                  swagger.documented_responses, swagger.examples):
+    for visit in (swagger.accented_text, swagger.mistyped_parameter, swagger.folded_condition, swagger.merge_patch,
+                  swagger.curl_of_head, swagger.documented_responses, swagger.examples):
         page.goto(node.url + "/swagger-ui/")
         visit(page, node)
     browser.check_quiet(node.url)

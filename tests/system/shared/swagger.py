@@ -91,6 +91,20 @@ def mistyped_parameter(page: Any, _: Node) -> None:
         check("such as 60s" in put.body.inner_text(), "the node's explanation is shown")
 
 
+def folded_condition(page: Any, _: Node) -> None:
+    with Operation(page, "putValue") as put:
+        condition, level, ttl = (put.block.locator(f'tr[data-param-name="{name}"]') for name in ("If-Match", "consistency", "ttl"))
+        put.block.locator(".more").click()
+        condition.locator("input").fill('"0000000000000001-1-0"')
+        level.locator("select").select_option("linearizable")
+        check(put.execute() == 412, "a condition is sent")
+
+    with Operation(page, "putValue"):
+        check(condition.is_visible() and level.is_visible(), "parameters with a value stay visible after collapsing")
+        check(not ttl.is_visible(), "empty parameters are folded again")
+        screenshot(page, "swagger-ui-condition.png")
+
+
 def merge_patch(page: Any, node: Node) -> None:
     node.put("settings", b'{"size":12}', {"Content-Type": "application/json"})
     with Operation(page, "touchValue") as patch:
