@@ -99,7 +99,5 @@ export const placement = name => ask("GET", `/cluster/placement?key=${name}`);
 export const convergence = keys => ask("GET", `/cluster/convergence${keys ? "?keys" : ""}`, { timeout: keys ? LONG_TIMEOUT_MS : TIMEOUT_MS });
 
 export const repair = dryRun => send("/repair", { dry_run: dryRun });
-/** The paths that this node serves. */
-export const index = () => ask("GET", "/", { headers: { Accept: "application/json" } });
 export const tombstones = () => ask("GET", "/tombstones");
 export const abort = id => ask("DELETE", `/operations/${encodeURIComponent(id)}`);

@@ -131,7 +131,16 @@ function mount(more) {
   show();
 }
 
+/** A double click or a held key is one action. Its repetition could confirm a deletion, or undo the first press. */
+function pressOnce(event) {
+  const isRepeated = event.detail > 1 || (event.repeat && event.key === "Enter");
+  if (!isRepeated || !event.target.closest("button, [role=button]") || event.target.closest(".stepper")) return;
+  event.preventDefault();
+  event.stopPropagation();
+}
+
 function start() {
+  for (const type of ["click", "keydown"]) addEventListener(type, pressOnce, { capture: true });
   mount({ cluster, keys, healing, events });
   addEventListener("hashchange", show);
   reconnect = listen({

@@ -32,8 +32,7 @@ export function build({ open, create }) {
   parts.remove = button("Delete all of these", () => removal.ask(parts.question, prefix, () => list()), { class: "danger" });
   const search = el("form", { class: "row", role: "search", onsubmit: event => {
     event.preventDefault();
-    if (prefix) open(prefix);
-    else list();
+    submitted();
   } }, parts.up, field("Key or prefix", parts.find), el("button", {}, "Open"));
   return panel("Keys", [search, parts.notes, whole, el("div", { class: "row" }, parts.more, parts.remove), parts.question],
     button("New key", () => create(folder()), { class: "primary" }));
@@ -43,6 +42,16 @@ function typed() {
   prefix = nameOf(parts.find.value);
   clearTimeout(parts.typing);
   parts.typing = setTimeout(list, TYPING_MS);
+}
+
+/** Opens the typed key, unless the list shows that it is only the beginning of others. */
+async function submitted() {
+  const name = prefix;
+  await list();
+  if (!name || name !== prefix) return;
+  const [page] = parts.pages ?? [], isKey = page?.items.some(item => nameOf(item.key, item.key_base64) === name);
+  if (!page || isKey || page.unreachable_slots?.length) parts.open(name);
+  else parts.body.querySelector("button").focus();
 }
 
 /** Lists the keys that begin with a name, which may be that of a folder. @param {Name} name */

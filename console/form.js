@@ -1,7 +1,8 @@
 /**
- * The form for a new key, and for a new value of a key. It keeps what was typed until it is stored.
+ * The form for a new key, and for a new value of a key. What was typed stays as a draft until it is
+ * stored or canceled.
  */
-import { button, choice, el, field, text } from "./dom.js";
+import { button, choice, el, field, replace, text } from "./dom.js";
 import { moment } from "./format.js";
 import { nameOf, shown } from "./names.js";
 import { lineEnd } from "./value.js";
@@ -11,18 +12,24 @@ import { lineEnd } from "./value.js";
 const TEXT = "text/plain; charset=utf-8";
 const TYPES = [TEXT, "application/json", "application/octet-stream"];
 const CONDITIONS = [["absent", "only if there is no value"], ["", "always"], ["present", "only if there is a value"], ["version", "only if the version is …"]];
+const FIELDS = ["key", "value", "type", "ttl", "condition", "version"];
 
 const parts = {};
-/** The record that is edited, and its name. @type {{ name: Name, record: object } | null} */
+/** The record that is edited. @type {{ name: Name, lineEnd: string, expires_at_ms?: number } | null} */
 let edited = null;
+/** The drafts that are not in the form, by the name of their record. A new key has the empty name. */
+export const drafts = new Map();
 /** Milliseconds by which the node's clock is ahead of the browser's. */
 let ahead = 0;
 
 /**
  * @param {(what: object) => void} store gets the operands of `api.write`
  * @param {() => void} cancel runs when the form was closed without a write
+ * @param {(id: Name) => void} chosen runs when a draft is selected
  */
-export function build(store, cancel) {
+export function build(store, cancel, chosen) {
+  parts.chosen = chosen;
+  parts.drafts = el("p", { id: "drafts", class: "hint" });
   parts.title = el("h3", {});
   parts.key = el("input", { id: "key", class: "mono", autocomplete: "off", autocapitalize: "off", spellcheck: "false", maxlength: 1024, required: true });
   parts.value = el("textarea", { id: "value", class: "mono", rows: 8, spellcheck: "false" });
@@ -33,7 +40,7 @@ export function build(store, cancel) {
   parts.condition = choice(CONDITIONS, { id: "condition", onchange: conditionChanged });
   parts.version = el("input", { id: "version", class: "mono", autocomplete: "off", spellcheck: "false", pattern: ".*\\S.*" });
   parts.versionField = field("Version", parts.version);
-  parts.form = el("form", { id: "form", hidden: true, onsubmit: event => {
+  parts.form = el("form", { id: "form", hidden: true, oninput: () => (parts.isChanged = true), onsubmit: event => {
     event.preventDefault();
     store(what());
   } },
@@ -44,33 +51,54 @@ export function build(store, cancel) {
     el("div", { class: "pair" }, field("Content type", parts.type), el("div", {}, field("Expires in", parts.ttl), parts.expiry)),
     field("Store", parts.condition), parts.versionField,
     el("div", { class: "row" }, el("button", { class: "primary" }, "Store"), button("Cancel", () => {
-      close();
+      discard();
       cancel();
     })));
-  clear();
-  return parts.form;
+  addEventListener("beforeunload", guard);
+  return [parts.drafts, parts.form];
 }
 
-function clear() {
-  edited = null;
-  fill({ key: "", value: "", content_type: TEXT, condition: "absent", version: "" });
-}
+/** Makes the browser ask before it leaves a draft behind. */
+export const guard = event => (parts.isChanged || drafts.size) && event.preventDefault();
 
-function fill({ key, value, content_type: type, condition, version, expires_at_ms: expires }) {
-  parts.key.value = key;
+/** What the form shows. */
+export const draft = () => ({ edited, ...Object.fromEntries(FIELDS.map(name => [name, parts[name].value])) });
+const idOf = ({ edited }) => edited?.name ?? "";
+export const openId = () => (parts.form.hidden ? undefined : idOf({ edited }));
+
+/** Opens the form with the draft of this record, or else with `fresh`. @param {Name} id */
+export function resume(id, fresh) {
+  close();
+  const given = drafts.get(id) ?? fresh;
+  parts.isChanged = drafts.delete(id);
+  listDrafts();
+  edited = given.edited;
+  for (const name of FIELDS) parts[name].value = given[name] ?? "";
   parts.key.readOnly = !!edited;
-  parts.value.value = value;
-  parts.type.value = type;
-  parts.ttl.value = "";
-  showExpiry(expires);
-  parts.condition.value = condition;
-  parts.version.value = version;
+  showExpiry(edited?.expires_at_ms);
   conditionChanged();
+  text(parts.title, edited ? "Edit" : "New key");
+  parts.form.hidden = false;
+  (edited ? parts.value : parts.key).focus();
+}
+
+export function listDrafts() {
+  const links = [...drafts].map(([id, { key }]) => button(key || "untitled", () => parts.chosen(id), { class: "link mono" }));
+  replace(parts.drafts, links.length > 0 && "Not stored yet: ", ...links);
 }
 
 function showExpiry(expires) {
+  parts.ttl.required = false;
   parts.ttl.placeholder = expires ? "unchanged" : "never";
-  parts.expiry.replaceChildren(...(expires ? ["It expires at ", moment(expires), ". Type “none” to keep it forever."] : ["Such as 60s, 15m, 24h."]));
+  parts.expiry.replaceChildren(...(expires ? ["It expires at ", moment(expires), ". Type “never” to keep it forever."] : ["Such as 60s, 15m, 24h."]));
+}
+
+/** Requires a new expiry time, because that of the draft has passed. */
+export function askForExpiry(sent) {
+  if (idOf(sent) !== edited?.name) return;
+  Object.assign(parts.ttl, { required: true, placeholder: "" });
+  text(parts.expiry, "The key has expired. Type a new time, such as 15m, or “never”.");
+  parts.ttl.focus();
 }
 
 function conditionChanged() {
@@ -80,11 +108,7 @@ function conditionChanged() {
 
 /** Opens the form for a new key, with what was typed there last. @param {Name} folder */
 export function create(folder) {
-  if (edited) clear();
-  if (!parts.value.value) parts.key.value = shown(folder);
-  text(parts.title, "New key");
-  parts.form.hidden = false;
-  parts.key.focus();
+  resume("", { edited: null, key: shown(folder), type: TEXT, condition: "absent" });
 }
 
 /**
@@ -92,29 +116,42 @@ export function create(folder) {
  * write if the key has changed since.
  * @param {Name} name @param {object} record
  */
-export function edit(name, record) {
-  edited = { name, record };
-  fill({ ...record, key: shown(name), condition: "version" });
-  text(parts.title, "Edit");
-  parts.form.hidden = false;
-  parts.value.focus();
+export function edit(name, { value, content_type: type, version, expires_at_ms }) {
+  resume(name, { edited: { name, lineEnd: lineEnd(value), expires_at_ms }, key: shown(name), value, type, condition: "version", version });
 }
 
+/** Hides the form, and keeps what was typed. */
 export function close() {
-  parts.form.hidden = true;
+  if (parts.isChanged) drafts.set(openId(), draft());
+  discard();
 }
 
-/** Empties the form after its content was stored. */
-export function stored() {
-  clear();
-  close();
+function discard() {
+  parts.isChanged = false;
+  parts.form.hidden = true;
+  edited = null;
+  listDrafts();
+}
+
+/** Forgets a draft that was stored, unless more was typed meanwhile. */
+export function stored(sent) {
+  const isSent = other => FIELDS.every(name => other?.[name] === sent[name]);
+  if (isSent(drafts.get(idOf(sent)))) drafts.delete(idOf(sent));
+  if (isSent(draft())) discard();
+  else listDrafts();
+}
+
+export function storeAlways() {
+  parts.condition.value = "";
+  conditionChanged();
+  parts.form.requestSubmit();
 }
 
 /** Notes that the present value was seen, so that the next write may replace it. */
 export function seen(name, { version, expires_at_ms }) {
   if (edited?.name !== name) return;
   parts.version.value = version;
-  edited.record = { ...edited.record, expires_at_ms };
+  edited.expires_at_ms = expires_at_ms;
   showExpiry(expires_at_ms);
 }
 
@@ -128,7 +165,7 @@ function what() {
   const conditions = { absent: { if_none_match: "*" }, present: { if_match: "*" }, version: { if_match: parts.version.value.trim() } };
   return {
     name: edited?.name ?? nameOf(parts.key.value),
-    value: parts.value.value.replaceAll("\n", lineEnd(edited?.record.value ?? "")),
+    value: parts.value.value.replaceAll("\n", edited?.lineEnd ?? "\n"),
     content_type: parts.type.value.trim(),
     ttl: ttl(parts.ttl.value.trim()),
     ...conditions[parts.condition.value],
@@ -137,13 +174,13 @@ function what() {
 
 /** The time to live. Without a new one, an edited value keeps its expiry time. */
 function ttl(typed) {
-  if (typed === "none") return "";
-  return typed || (edited?.record.expires_at_ms ? "keep" : "");
+  if (/^(never|none)$/i.test(typed)) return "";
+  return typed || (edited?.expires_at_ms ? "keep" : "");
 }
 
-/** The time that a record has left to live. @param {object} [record] by default, the edited one */
-export function remainingTtl(record = edited?.record) {
-  const expires = record?.expires_at_ms;
+/** The time that a record has left to live, or undefined if it has expired. */
+export function remainingTtl({ expires_at_ms: expires }) {
   if (!expires) return "";
-  return `${Math.max(1, Math.round(expires - Date.now() - ahead))}ms`;
+  const left = Math.round(expires - Date.now() - ahead);
+  return left > 0 ? `${left}ms` : undefined;
 }

@@ -26,7 +26,7 @@ export function build(root) {
   parts.result = el("div", { "aria-live": "polite", id: "result" }, none());
   root.append(el("div", { class: "split keys" },
     folders.build({ open, create }),
-    panel("Record", [form.build(store, cancel), parts.result], el("label", {}, "Consistency", parts.level))));
+    panel("Record", [...form.build(store, cancel, resume), parts.result], el("label", {}, "Consistency", parts.level))));
 }
 
 const none = () => empty("No key is open", "Select one on the left, or store a new one.");
@@ -74,7 +74,7 @@ function open(name) {
 function read(name, level = parts.level.value) {
   return asking(name, () => api.record(name, level), ({ ok, status, body, problem }) => {
     const isShort = status === 503 && level !== "one";
-    const view = ok ? record.found(body, { edit: () => edit(name, body), remove: () => remove(name) })
+    const view = ok ? record.found(body, { edit: () => openForm(() => form.edit(name, body)), remove: () => remove(name) })
       : record.refused(problem, shown(name), isShort && button("Read any copy (one)", () => read(name, "one")));
     if (ok) form.seen(name, body);
     if (ok || status === 404) seen = { name, version: ok ? body.version : undefined, view };
@@ -83,15 +83,17 @@ function read(name, level = parts.level.value) {
 }
 
 /** Opens the form for a new key. @param {Name} folder where the key is to be */
-function create(folder) {
-  replace(parts.result);
-  form.create(folder);
-  inSight();
-}
+const create = folder => openForm(() => form.create(folder));
+/** Opens the form with a draft. @param {Name} id */
+export const resume = id => openForm(() => form.resume(id));
 
-function edit(name, found) {
+/** Replaces the result with the form. A response that is still on its way would change the form's version unseen. */
+function openForm(fill) {
+  parts.asked = undefined;
+  parts.result.removeAttribute("aria-busy");
   replace(parts.result);
-  form.edit(name, found);
+  fill();
+  inSight();
 }
 
 /** Shows again what the form has replaced. */
@@ -104,16 +106,22 @@ function cancel() {
 async function store(what) {
   if (parts.storing) return; // The condition of a second write would fail because of the first.
   parts.storing = true;
-  const request = async () => api.write("put", { consistency: parts.level.value, ...what, ttl: await ttlToSend(what) });
+  const draft = form.draft(), ttl = await ttlToSend(what, draft);
+  if (ttl === undefined) {
+    parts.storing = false;
+    return form.askForExpiry(draft);
+  }
+  const request = async () => {
+    const answer = await api.write("put", { consistency: parts.level.value, ...what, ttl });
+    if (answer.ok) form.stored(draft);
+    return answer;
+  };
   await asking(what.name, request, ({ ok, status, body, problem }) => {
-    if (ok) {
-      form.stored();
-      return written(what.name, body);
-    }
+    if (ok) return written(what.name, body);
     // With two copies, one dead node is enough to prevent conditional writes.
     const isShort = status === 503 && (what.if_match || what.if_none_match);
     return record.refused(problem, shown(what.name),
-      isShort && button("Store without the condition", () => store({ ...what, if_match: "", if_none_match: "" })),
+      isShort && button("Store without the condition", form.storeAlways),
       status === 412 && button("Show the current value", () => read(what.name)));
   });
   parts.storing = false;
@@ -123,10 +131,10 @@ async function store(what) {
  * Replaces `keep` with the current TTL, unless the write requires an existing value. `keep` fails
  * without a majority, and would store a value forever if its key has just expired.
  */
-async function ttlToSend({ name, ttl, if_match }) {
+async function ttlToSend({ name, ttl, if_match }, { edited }) {
   if (ttl !== "keep" || if_match) return ttl;
   const { ok, body } = await api.record(name, parts.level.value);
-  return form.remainingTtl(ok ? body : undefined);
+  return form.remainingTtl(ok ? body : edited);
 }
 
 function remove(name) {

@@ -183,7 +183,10 @@ export interface Word { word: string; text: string; also: string[]; dynamo: stri
 export interface TimelineEvent {
   kind: string;
   node: string | null;
+  at_ms: number;
   text: string;
+  label?: string;
+  follows?: number;
   value: string | null;
   tombstone?: boolean;
   version: string | null;

@@ -5,6 +5,7 @@
  */
 import { ask } from "../api.js";
 import { el, follow, text } from "../dom.js";
+import * as handover from "./handover.js";
 
 /** For this many milliseconds, a snapshot may be older than a response. */
 const LAG_MS = 2_000;
@@ -102,23 +103,23 @@ async function refuge(ending) {
   }
 }
 
-/** @param {string} [url] */
-function moveTo(url) {
-  if (!url || isMoving) return;
-  isMoving = true;
-  location.replace(url);
+/** Returns whether the page moves. @param {string | undefined} url @param {string} why see `handover.pack` */
+function moveTo(url, why) {
+  if (!url || isMoving) return isMoving;
+  const hash = handover.pack(now.own, why);
+  isMoving = !!hash;
+  if (hash) location.replace(new URL(hash, new URL(url, location)));
+  else warn("Your drafts in Keys are too large to take to another node, so the page stays here.");
+  return isMoving;
 }
 
-/** Opens the same view on a node that does not end, if there is one. @param {number[]} ending */
-export const move = ending => refuge(ending).then(moveTo);
+/** Opens the same view on a node that does not end, if there is one. @param {number[]} ending @param {string} why */
+export const move = (ending, why) => refuge(ending).then(url => moveTo(url, why));
 
 /** Sends a request that ends the page's own node, provided that the page can move. @param {object} request */
 export async function orderAndMove(request) {
   const url = await refuge([now.own]);
-  if (url) {
-    order(request);
-    return moveTo(url);
-  }
+  if (url) return moveTo(url, request.do) && order(request);
   const hasPeers = nodes().some(row => life(row) === "running" && row.node !== now.own);
   warn(hasPeers ? `n${now.own} serves this page, and your browser cannot reach another node. Choose another node, or use a terminal. ${FORWARD_ADVICE}`
     : `n${now.own} is the last node that serves this page. Start another node first.`);
@@ -141,5 +142,5 @@ export async function followLink(event) {
  */
 export async function onLost(last) {
   receive(last);
-  if (last.ready && (await ask("GET", "/livez")).problem?.code === "unreachable") move([now.own]);
+  if (last.ready && (await ask("GET", "/livez")).problem?.code === "unreachable") move([now.own], "lost");
 }

@@ -38,7 +38,7 @@ export function build(root) {
   for (const name of ["top", "step", "goal"]) parts[name] = el("div", { class: "lesson" });
   parts.titles = [el("h2", {}), el("h2", {})];
   parts.split = el("div", { class: "split" }, parts.step, el("section", { class: "panel beside" }, parts.titles[0], parts.player.root, parts.picture));
-  parts.bench = new Workbench([parts.titles[1]], parts.goal);
+  parts.bench = new Workbench("learn", [parts.titles[1]], parts.goal);
   root.append(parts.top, parts.split, parts.bench.root);
 }
 
@@ -127,7 +127,7 @@ async function start({ target: pressed }) {
   // The step may end this node before it responds.
   if (!ok && (status || !endsOwn)) return draw();
   change({ run: body?.step.run ?? next });
-  if (endsOwn) move(ending);
+  if (endsOwn) move(ending, "step");
 }
 
 function draw() {

@@ -5,6 +5,7 @@
 import { attribute, el, follow } from "../dom.js";
 import { nameIn, nameOf, shown } from "../names.js";
 import { now, receive, send } from "./control.js";
+import { arrived, sources } from "./handover.js";
 import { Workbench } from "./workbench.js";
 
 const FIRST_KEY = "color";
@@ -15,9 +16,10 @@ let key = "", isAsking = false;
 
 export function build(root) {
   const choose = name => name && (location.hash = `timeline/${name}`);
-  parts.key = el("input", { class: "mono", "aria-label": "Key", maxlength: 1024, autocomplete: "off", autocapitalize: "off", spellcheck: "false", onchange: () => choose(nameOf(parts.key.value)) });
+  parts.key = el("input", { class: "mono", "aria-label": "Key", required: true, maxlength: 1024, autocomplete: "off", autocapitalize: "off", spellcheck: "false", onchange: () => choose(nameOf(parts.key.value)) });
   parts.recent = el("select", { "aria-label": "Recent keys", onchange: () => choose(parts.recent.value) });
-  parts.bench = new Workbench([el("h2", {}, "Timeline of"), el("div", { class: "chooser compact" }, parts.key, parts.recent)]);
+  parts.bench = new Workbench("timeline", [el("h2", {}, "Timeline of"), el("div", { class: "chooser compact" }, parts.key, parts.recent)], null, confirmKey);
+  sources.typedKey = () => (isTyped() ? parts.key.value : undefined);
   root.append(parts.bench.root);
   list([]);
 }
@@ -28,7 +30,19 @@ export function show(rest) {
   key = nameIn(rest) || key;
   if (key) history.replaceState(null, "", `#timeline/${key}`);
   parts.key.value = shown(key || FIRST_KEY);
+  // The field cannot show every key exactly, so only a change of its text selects another key.
+  parts.untouched = parts.key.value;
+  parts.key.value = arrived.typedKey ?? parts.untouched;
+  delete arrived.typedKey;
   parts.bench.open(key || FIRST_KEY);
+}
+
+const isTyped = () => parts.key.value !== (parts.untouched ?? "");
+
+/** Selects the key in the field at once, because a tap on a button can come before the field's event. */
+function confirmKey() {
+  if (parts.key.value) show(isTyped() ? nameOf(parts.key.value) : key || FIRST_KEY);
+  return parts.key.reportValidity();
 }
 
 /** @param {import("../types").Snapshot} snapshot */
@@ -42,7 +56,7 @@ export async function update(snapshot) {
   // Nothing may change under the user's hands, or after they have left the view.
   if (!ok || !body || !parts.key.offsetParent || document.activeElement === parts.recent) return;
   list(body);
-  if (!key && body.length && document.activeElement !== parts.key) show(body[0].path);
+  if (!key && body.length && document.activeElement !== parts.key && !isTyped()) show(body[0].path);
 }
 
 /** @param {{ key: string, path: string }[]} keys the newest first */

@@ -3,6 +3,7 @@
  */
 import { el } from "../dom.js";
 import * as control from "./control.js";
+import { arrive } from "./handover.js";
 import * as learn from "./learn.js";
 import * as network from "./network.js";
 import * as timeline from "./timeline.js";
@@ -24,5 +25,6 @@ export async function install(snapshot, mount) {
   addEventListener("click", control.followLink);
   words.load();
   mount({ timeline, learn, network });
+  control.warn(arrive(control.now.own));
   return control.onLost;
 }

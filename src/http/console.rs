@@ -91,6 +91,7 @@ const DEV_ASSETS: &[Asset] = assets! {
     "dev/style.css": CSS_CONTENT_TYPE;
     "dev/views.js": JS_CONTENT_TYPE;
     "dev/control.js": JS_CONTENT_TYPE;
+    "dev/handover.js": JS_CONTENT_TYPE;
     "dev/words.js": JS_CONTENT_TYPE;
     "dev/network.js": JS_CONTENT_TYPE;
     "dev/picture.js": JS_CONTENT_TYPE;

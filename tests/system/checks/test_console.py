@@ -537,6 +537,164 @@ def test_renewed_ttl() -> None:
             assert abs(expiry - renewed) < datetime.timedelta(minutes=1), condition
 
 
+def test_corrected_write() -> None:
+    """After a 503, "Store without the condition" stores what the form shows by then."""
+    with Cluster(rf=2) as cluster, browsing() as browser:
+        node, victim = cluster.nodes[0], cluster.nodes[2]
+        key = next(key for key in (f"typo{n}" for n in range(100)) if victim.name in homes(cluster, key))
+        page = opened(browser, node, "keys")
+        victim.kill()
+        wait_until("the write is refused", lambda: "Store without the condition" in put(page, key, "wrong", "absent"), DEAD_WITHIN)
+
+        page.locator("#key").fill("corrected")
+        page.locator("#value").fill("right")
+        press(page, "Store without the condition")
+
+        assert node.get("corrected").body == b"right"
+        assert node.get(key).status == 404
+
+
+def test_drafts() -> None:
+    """Typed text survives other keys, other edits, a slow write and an attempt to leave the page."""
+    with Cluster(count=1, rf=1) as cluster, browsing() as browser:
+        node = cluster.nodes[0]
+        page = opened(browser, node, "keys")
+        for key in ("first", "second"):
+            node.put(key, b"old")
+
+        page.get_by_role("button", name="New key").click()
+        page.locator("#key").fill("third")
+        page.locator("#value").fill("draft of third")
+        for key in ("first", "second"):
+            get(page, key)
+            edit(page, f"draft of {key}")
+        get(page, "first")
+        screenshot(page, "console-drafts.png")
+
+        page.get_by_role("button", name="Edit", exact=True).click()
+        assert page.locator("#value").input_value() == "draft of first"
+        check_accessible(page, "drafts")
+        with page.expect_event("dialog") as question:
+            page.evaluate("setTimeout(() => location.reload())")
+        question.value.dismiss()
+
+        press(page, "Store")
+        page.locator("#drafts").get_by_role("button", name="second").click()
+        press(page, "Store")
+        assert [node.get(key).body for key in ("first", "second")] == [b"draft of first", b"draft of second"]
+
+        held: list[Any] = []
+        page.route("**/batch", lambda route: held.append(route))
+        page.locator("#drafts").get_by_role("button", name="third").click()
+        page.get_by_role("button", name="Store", exact=True).click()
+        page.locator("#value").fill("typed meanwhile")
+        wait_until("the write is on its way", lambda: page.evaluate("true") and held, 10)
+        answer(page, held[0].continue_)
+        assert node.get("third").body == b"draft of third"
+        assert page.locator("#value:visible").input_value() == "typed meanwhile"
+        assert not page.locator("#drafts").is_visible()
+
+
+def test_expired_edit() -> None:
+    """If a key expires during its edit, the form asks for a new expiry time."""
+    with Cluster(count=1, rf=1) as cluster, browsing() as browser:
+        node = cluster.nodes[0]
+        page = opened(browser, node, "keys")
+        node.put("brief", b"old", ttl="5s")
+        get(page, "brief")
+        edit(page, "new")
+        wait_until("the key expires", lambda: node.get("brief").status == 404, 30)
+
+        page.locator("#condition").select_option("")
+        page.get_by_role("button", name="Store", exact=True).click()
+        page.locator("#expiry", has_text="The key has expired").wait_for()
+        screenshot(page, "console-expired.png")
+        assert page.locator("#ttl:invalid").count() == 1
+
+        page.locator("#ttl").fill("1h")
+        press(page, "Store")
+        assert node.get("brief").body == b"new"
+
+
+def test_never_expires() -> None:
+    """The field for the expiry accepts the word that it shows."""
+    with Cluster(count=1, rf=1) as cluster, browsing() as browser:
+        node = cluster.nodes[0]
+        page = opened(browser, node, "keys")
+
+        put(page, "lasting", "v", ttl="never")
+
+        assert node.get("lasting").body == b"v"
+        assert "A3-Expires-At" not in node.get("lasting").headers
+
+
+def test_repeated_press() -> None:
+    """Neither a double click, a double tap nor a held key confirms a deletion."""
+    with Cluster(count=1, rf=1) as cluster, browsing() as browser:
+        node = cluster.nodes[0]
+        page = opened(browser, node, "keys", has_touch=True)
+        node.put("kept", b"v")
+        button = page.locator("#result button.danger")
+
+        def double_tap() -> None:
+            box = button.bounding_box()
+            touch = ("touchStart", [{"x": box["x"] + 10, "y": box["y"] + 10}])
+            session, began = page.context.new_cdp_session(page), time.time()
+            # Fixed timestamps keep the taps together on a busy machine.
+            for number, (kind, points) in enumerate([touch, ("touchEnd", [])] * 2):
+                session.send("Input.dispatchTouchEvent", {"type": kind, "touchPoints": points, "timestamp": began + number * 0.06})
+
+        def hold_enter() -> None:
+            button.focus()
+            for _ in range(3):
+                page.keyboard.down("Enter")
+            page.keyboard.up("Enter")
+
+        for repeat in (button.dblclick, double_tap, hold_enter):
+            get(page, "kept")
+            repeat()
+            assert button.inner_text() == "Press again to delete"
+            assert not [url for url in browser.asked if url.endswith("/batch")], repeat
+
+        assert "deleted" in press(page, "Press again to delete")
+
+
+def test_enter_on_prefix() -> None:
+    """Enter lists the keys with a prefix, and opens a key that is also the prefix of others."""
+    with Cluster(count=1, rf=1) as cluster, browsing() as browser:
+        node = cluster.nodes[0]
+        for key in ("users/ada", "users/adam"):
+            node.put(key, key.encode())
+        page = opened(browser, node, "keys")
+
+        find(page, "users/")
+        page.keyboard.press("Enter")
+        row(page, "ada").locator("button:focus").wait_for()
+        assert "no such key" not in page.locator("#result").inner_text()
+
+        get(page, "users/ada")
+        assert page.locator("pre.value").text_content() == "users/ada"
+
+
+def test_finished_change() -> None:
+    """Healing stops reporting a topology change once it has finished."""
+    with Cluster(rf=2) as cluster, browsing() as browser:
+        node, absent = cluster.nodes[0], cluster.nodes[2]
+        for number in range(20):
+            assert node.ask("DELETE", f"/kv/{number}").ok
+        page = opened(browser, node, "healing")
+        obstacle = page.get_by_text("the topology is changing")
+
+        # The change cannot finish without this node.
+        absent.kill()
+        assert node.ask("PUT", "/cluster/replication-factor", b'{"rf":3}', {"Content-Type": "application/json"}).ok
+        obstacle.wait_for(timeout=120_000)
+        absent.start()
+        wait_until("the change finishes", lambda: node.ask("GET", "/cluster/change").status == 404, 60)
+
+        obstacle.wait_for(state="hidden", timeout=8_000)
+
+
 def test_all_views() -> None:
     with Cluster(rf=2, ZONE="east") as cluster, browsing(refusing="/kv") as browser:
         node = cluster.nodes[0]

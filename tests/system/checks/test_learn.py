@@ -21,7 +21,7 @@ from collections.abc import Iterator
 from typing import Any, TypeAlias
 
 from browser import Browser, browsing, check_accessible, screenshot
-from cluster import ROOT, SETTINGS, Client, Cluster, Failed, adjacent_ports, check, debian, note, program, say, spawn, wait_until
+from cluster import ROOT, SETTINGS, Client, Cluster, Failed, adjacent_ports, check, debian, note, program, run, say, spawn, wait_until
 
 # Playwright types.
 Page: TypeAlias = Any
@@ -626,6 +626,176 @@ def test_challenge(tmp_path: pathlib.Path) -> None:
         press(slide, "Check")
         slide.get_by_text("Check passed.").wait_for()
         browser.check_quiet(dev.url(1))
+
+
+def value_of(page: Page, dev: Dev, key: str, node: int = 1) -> str | None:
+    response = page.request.get(f"{dev.url(node)}/kv/{key}")
+    return str(response.text()) if response.ok else None
+
+
+def test_tap() -> None:
+    """A tap on Put or Delete goes to the key in the field, even if Enter was not pressed."""
+    with dev_cluster() as dev, browsing() as browser:
+        page = opened(browser, f"{dev.url(1)}/#timeline/first", has_touch=True, is_mobile=True, viewport=PHONE)
+        field = page.get_by_role("textbox", name="Key", exact=True)
+        for key in ("first", "third"):
+            page.request.put(f"{dev.url(1)}/kv/{key}", data="kept")
+
+        page.get_by_role("textbox", name="Value").fill("tapped")
+        for key, method in (("second", "Put"), ("third", "Delete")):
+            field.fill(key)
+            with page.expect_request(lambda request: '"do":"send"' in (request.post_data or "")) as sent:
+                page.get_by_role("button", name=method, exact=True).tap()
+            assert sent.value.post_data_json["key"] == key
+            page.locator(".response:visible", has_text=re.compile(RESPONSE)).wait_for()
+        assert [value_of(page, dev, key) for key in ("first", "second", "third")] == ["kept", "tapped", None]
+
+        field.fill("")
+        page.get_by_role("button", name="Put", exact=True).tap()
+        assert page.locator(".chooser input:invalid:focus").count() == 1
+        assert value_of(page, dev, "third") is None
+
+
+def test_move_with_drafts() -> None:
+    """If its node is killed, the page takes the text of its forms along, and says why it has moved."""
+    with dev_cluster("--rf", "5", nodes=5) as dev, browsing() as browser:
+        page = opened(browser, f"{dev.url(1)}/#timeline/color")
+        request(page, "Put", level="all")
+        page.get_by_role("textbox", name="Value").fill("typed")
+        page.get_by_role("combobox", name="Level").select_option("one")
+        page.get_by_role("combobox", name="Condition").select_option(label="if still blue (v1)")
+
+        go(page, "keys")
+        page.get_by_role("button", name="New key").click()
+        page.locator("#key").fill("fresh")
+        page.locator("#value").fill("a new key")
+        press(page.locator("#view-keys table"), "color")
+        press(page, "Edit")
+        text = f"{HOSTILE} #é%\nsecond line"
+        page.locator("#value").fill(text)
+
+        dev.ask({"do": "kill", "node": 1}, node=2)
+        page.wait_for_url(f"{dev.url(2)}/#keys/color")
+        page.get_by_text("n1 stopped responding, so this page has moved to n2.").wait_for()
+        assert page.locator("#value:visible").input_value() == text
+        screenshot(page, "learn-moved.png")
+
+        page.goto(f"{dev.url(2)}/#timeline/color")
+        drawn(page, RESPONSE).first.wait_for(state="attached")
+        shown = [page.locator(f"#view-timeline [name={name}]").input_value() for name in ("node", "level", "value")]
+        assert shown == ["2", "one", "typed"]
+        assert page.locator("#view-timeline [name=condition] :checked").inner_text() == "if still blue (v1)"
+
+        inject(page, 2, "Kill")
+        page.get_by_text("n2 was killed, so this page has moved to n3.").wait_for()
+        assert page.get_by_role("combobox", name="To node").input_value() == "3"
+        assert page.get_by_role("textbox", name="Value").input_value() == "typed"
+
+        go(page, "keys")
+        press(page, "Store")
+        page.locator("#result h3", has_text=re.compile("stored.*color")).wait_for()
+        press(page.locator("#drafts"), "fresh")
+        press(page, "Store")
+        page.locator("#result h3", has_text=re.compile("stored.*fresh")).wait_for()
+        assert [value_of(page, dev, key, 3) for key in ("color", "fresh")] == [text, "a new key"]
+
+
+def test_large_draft() -> None:
+    """The page stays on its dead node rather than leave a draft behind."""
+    with dev_cluster() as dev, browsing() as browser:
+        page = opened(browser, f"{dev.url(1)}/#keys")
+        page.locator("#tab-network").wait_for()
+        page.get_by_role("button", name="New key").click()
+        text = "é" * 200_000
+        page.locator("#value").fill(text)
+
+        dev.ask({"do": "kill", "node": 1}, node=2)
+
+        page.get_by_text("so the page stays here").wait_for()
+        assert page.locator("#value").input_value() == text
+
+
+def test_double_click() -> None:
+    """A double click adds one node."""
+    with dev_cluster(nodes=1) as dev, browsing() as browser:
+        page = opened(browser, f"{dev.url(1)}/#network")
+        # The ports of another node are not reserved, so the orders are only counted.
+        orders: list[str] = []
+        page.route("**/dev", lambda route: orders.append(route.request.post_data_json["do"]))
+
+        page.get_by_role("button", name="Add a node").dblclick()
+        press(page, "Heal all")
+
+        wait_until("the last order is sent", lambda: page.evaluate("true") and "heal" in orders, DEADLINE)
+        assert orders.count("add") == 1
+
+
+def test_stale_example() -> None:
+    """The example of a stale read shows two different values, although both sides of a cut count at the same pace."""
+    with dev_cluster("--rf", str(NODES)) as dev, browsing() as browser:
+        page = opened(browser, dev.url(1))
+        start_clients(page)
+        cut_off(page, 3)
+        count = way(page, "one").locator("button.old")
+
+        for _ in range(5):
+            before = count.inner_text()
+            count.filter(has_not_text=re.compile(f"^{before}$")).click()
+            example = page.locator(".case").inner_text()
+            values = re.findall(r"(?:writes|reads) (\d+(?: \(addition \d+\))?)", example)
+            assert len(set(values)) == 2, example
+        screenshot(page, "learn-stale-example.png", full_page=True)
+
+
+def test_response_line() -> None:
+    """The line below the form has the result of the form's own request."""
+    with dev_cluster("--rf", str(NODES)) as dev, browsing() as browser:
+        page = opened(browser, dev.url(1))
+        response = page.locator(".response:visible")
+        request(page, "Put")
+        response.filter(has_text="n1 responds 201").wait_for()
+
+        page.request.get(f"{dev.url(2)}/kv/color")
+        drawn(page, "n2 responds 200").wait_for(state="attached")
+        assert "n1 responds 201" in response.inner_text()
+
+        page.get_by_role("combobox", name="To node").select_option("3")
+        for fault, state in (("pause", "n3 is paused"), ("kill", "n3 is not running")):
+            dev.ask({"do": fault, "node": 3})
+            wait_until(f"{fault} takes effect", lambda: dev.ask({"do": "ls"})["nodes"][2]["state"] != "running", DEADLINE)
+            press(page, "Get")
+            response.filter(has_text=f"The GET was not sent: {state}").wait_for()
+            assert not page.locator(".toast").is_visible()
+        screenshot(page, "learn-response.png")
+
+        request(page, "Get", 2)
+        response.filter(has_text="n2 responds 200").wait_for()
+
+
+def test_former_member() -> None:
+    """A node's lane ends when it leaves, and later timelines have none for it."""
+    with dev_cluster("--rf", str(NODES), nodes=4) as dev, browsing() as browser:
+        page = opened(browser, dev.url(1))
+        lanes = page.locator(".stage:visible .names > text")
+        keys = (f"k{number}" for number in range(1000))
+        key = next(key for key in keys if "n4" in page.request.get(f"{dev.url(1)}/cluster/placement?key={key}").json()["home_replicas"])
+        page.goto(f"{dev.url(1)}/#timeline/{key}")
+        request(page, "Put", level="all")
+
+        run(program(), "leave", "n4", "--yes", "--wait", "--host", str(dev.port))
+        since_ms = int(time.time() * 1000) + 1
+        drawn(page, "n4 leaves the cluster").wait_for(state="attached")
+        request(page, "Put", level="all")
+        screenshot(page, "learn-former-member.png")
+
+        later = dev.ask({"do": "timeline", "key": key, "since_ms": since_ms})["timeline"]
+        assert later["nodes"] == ["n1", "n2", "n3"]
+        assert "n4" not in {event["node"] for event in later["events"]}
+
+        page.goto(f"{dev.url(1)}/#timeline/later")
+        page.locator("#view-timeline").get_by_text("Nothing is recorded yet").wait_for()
+        request(page, "Put")
+        assert lanes.all_text_contents() == ["clients", "n1", "n2", "n3"]
 
 
 def stays_on_its_node(page: Page, dev: Dev) -> None:

@@ -122,13 +122,18 @@ fn injected_fault(name: FaultDescription<NodeNum>) -> ActiveFault {
 }
 
 /// Sends a client request to any node on behalf of the console, because the browser can reach only
-/// the node that served the page.
+/// the node that served the page. Returns the Unix time in milliseconds, by which the console finds
+/// the request in the timeline.
 pub(in crate::cli::dev) fn send(
     request: &ConsoleRequest,
     state: &DevState,
     spawn: &dyn Spawn,
-) -> Result<(), CliError> {
+) -> Result<u64, CliError> {
     let row = state.node(request.node)?;
+    if row.state == PAUSED {
+        let message = format!("n{} is paused; resume it, or choose another node", row.node);
+        return Err(CliError::Failed(message));
+    }
     if row.state != RUNNING {
         return Err(CliError::Failed(format!("n{} is not running; choose another node", row.node)));
     }
@@ -141,13 +146,14 @@ pub(in crate::cli::dev) fn send(
         _ => String::new(),
     };
 
+    let sent_ms = SystemClock.wall_ms();
     spawn.spawn(Box::pin(async move {
         let client = Client::new();
         let response = client.send(method, &host, &path, headers, body.into());
         // The console sees the response in the timeline, so it is not needed here.
         let _ = with_timeout(SEND_TIMEOUT, &host, response).await;
     }));
-    Ok(())
+    Ok(sent_ms)
 }
 
 /// Builds the HTTP request. It is validated here, because a request that a node rejects as

@@ -1,0 +1,48 @@
+/**
+ * What the page takes along when it moves to another node. Each port has its own storage, so the
+ * state travels in the fragment of the address, which the browser sends to no server.
+ */
+import * as form from "../form.js";
+import * as keys from "../keys.js";
+
+const PREFIX = "#moved/";
+/** Browsers refuse much longer addresses. */
+const LENGTH_MAX = 900_000;
+const REASONS = { kill: "was killed", pause: "was paused", setup: "is leaving the cluster", step: "is stopped by this step", lost: "stopped responding" };
+
+/** Functions that return the state of a form, by name. @type {Record<string, () => unknown>} */
+export const sources = {};
+/** What the previous page has handed over. */
+export const arrived = unpack();
+
+function unpack() {
+  if (!location.hash.startsWith(PREFIX)) return {};
+  try {
+    const state = JSON.parse(decodeURIComponent(location.hash.slice(PREFIX.length)));
+    history.replaceState(null, "", `#${state.view}`);
+    return state;
+  } catch {
+    return {};
+  }
+}
+
+/** The fragment for the next page, unless it is too long. @param {number} from @param {keyof REASONS} why */
+export function pack(from, why) {
+  const open = form.openId(), drafts = new Map(form.drafts);
+  if (open !== undefined) drafts.set(open, form.draft());
+  const forms = Object.entries(sources).map(([name, source]) => [name, source()]);
+  const state = { ...Object.fromEntries(forms), from, why, view: location.hash.slice(1), drafts: [...drafts], open };
+  const hash = PREFIX + encodeURIComponent(JSON.stringify(state));
+  if (hash.length > LENGTH_MAX) return undefined;
+  removeEventListener("beforeunload", form.guard);
+  return hash;
+}
+
+/** Restores the drafts of Keys, and returns why the page has moved. @param {number} own */
+export function arrive(own) {
+  if (!arrived.drafts) return "";
+  for (const [id, draft] of arrived.drafts) form.drafts.set(id, draft);
+  form.listDrafts();
+  if (arrived.open !== undefined) keys.resume(arrived.open);
+  return `n${Number(arrived.from)} ${REASONS[arrived.why]}, so this page has moved to n${own}.`;
+}
