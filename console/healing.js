@@ -131,14 +131,12 @@ async function remembered(snapshot) {
   const epoch = snapshot.cluster?.epoch;
   if (epoch === parts.epoch && Date.now() - parts.asked < TOMBSTONES_EVERY_MS) return;
   Object.assign(parts, { epoch, asked: Date.now() });
-  const [answer, ring] = await Promise.all([api.tombstones(), api.ring()]);
+  const answer = await api.tombstones();
   parts.tombstones.hidden = !answer.ok;
   if (!answer.ok) return;
   /** @type {import("./types").Tombstones} */
   const { waiting_for: waiting, members } = answer.body;
-  // A node reports the obstacle of its last attempt, so a change may have finished since.
-  const isOver = ({ reason }) => reason.startsWith("the topology is changing") && ring.ok && !ring.body.moving;
-  const why = waiting.filter(one => !isOver(one)).flatMap(({ node, reason }) => [" ", chip(node), ` (${reason})`]);
+  const why = waiting.flatMap(({ node, reason }) => [" ", chip(node), ` (${reason})`]);
   replace(parts.waiting, ...(why.length ? [state("warn", "waiting for"), ...why] : [state("ok", "nothing delays the purge"), " Tombstones are purged after the grace period."]));
   const cells = member => [chip(member.node), count(member.tombstones), ago(member.oldest_ms, snapshot), count(member.purged)];
   replace(parts.graves, ...members.map(member => el("tr", {}, ...cells(member).map((cell, at) => el("td", { class: at % 2 && "number" }, cell)))));

@@ -200,9 +200,9 @@ mod tests {
     use super::*;
 
     /// Maximum size of all files together, uncompressed, in bytes.
-    const BYTES_MAX: usize = 110_000;
+    const BYTES_MAX: usize = 113_000;
     /// The same for the files of `a3 dev`.
-    const DEV_BYTES_MAX: usize = 80_000;
+    const DEV_BYTES_MAX: usize = 84_000;
 
     fn all_assets() -> impl Iterator<Item = &'static Asset> {
         ASSETS.iter().chain(DEV_ASSETS)

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use a3_ports::{Backup, BackupError};
 use a3_protocol::peers::patience::{Silence, Timeout};

@@ -56,6 +56,7 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 // Reasons for which a member blocks the purge.
 const UNREACHABLE_REASON: &str = "unreachable";
+const TOPOLOGY_CHANGE_REASON: &str = "the topology is changing";
 const UNEXPECTED_REPLY: &str = "it sent an unexpected reply";
 
 /// How many times each node has become reachable again.
@@ -162,6 +163,9 @@ impl Purge {
     }
 
     fn has_blocker_recovered(&self, blocker: NodeNum, reason: &str) -> bool {
+        if reason.starts_with(TOPOLOGY_CHANGE_REASON) {
+            return self.parts.routing.topology().is_some_and(|topology| topology.moving.is_none());
+        }
         reason == UNREACHABLE_REASON && self.parts.health.is_reachable(blocker)
     }
 
@@ -204,8 +208,8 @@ impl Purge {
         self.parts.routing.is_rebuilding().then(|| "it is being rebuilt".to_owned())
     }
 
-    /// Returns this node's purge status. The last attempt may have been a while ago, so members
-    /// that have come back since then are no longer listed as unreachable.
+    /// Returns this node's purge status. The last attempt may have been a while ago, so it omits
+    /// members that have come back since then, and a topology change that has finished.
     fn status(&self) -> PurgeStatus {
         let mut status = self.status.lock().clone();
         status.tombstones = self.parts.store.totals().tombstones;
@@ -261,7 +265,7 @@ impl Purge {
 
 /// Describes the topology change in progress, if any. Purging is paused until the change completes.
 fn topology_change_reason(ring: &Ring) -> Option<String> {
-    Some(format!("the topology is changing: {}", ring.topology().describe_pending_change()?))
+    Some(format!("{TOPOLOGY_CHANGE_REASON}: {}", ring.topology().describe_pending_change()?))
 }
 
 metrics::table! {
