@@ -221,7 +221,8 @@ pub fn service(
         .clone()
         .map(|signer| AccessCheck::new(signer, Arc::clone(&node), options.allows_plain));
     let traces = traces::RecentTraces::new(Arc::clone(&node));
-    let middleware = Arc::new(Middleware::new(entropy, options, access).with_traces(&traces));
+    let middleware =
+        Arc::new(Middleware::new(entropy, options, access).with_traces(&traces).with_node(&node));
 
     let api = Arc::new(ApiState {
         node,

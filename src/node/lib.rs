@@ -325,7 +325,8 @@ impl Node {
         self.parts.store.identity()
     }
 
-    fn cluster_id(&self) -> Option<ClusterId> {
+    /// Returns `None` until the node has joined a cluster.
+    pub fn cluster_id(&self) -> Option<ClusterId> {
         if let Some(cluster) = self.cluster_id.get() {
             return Some(*cluster);
         }

@@ -8,6 +8,8 @@ use super::states::WriteOutcome;
 /// Sending this header to `/readyz` is equivalent to adding `?majority`, except that older nodes
 /// that lack the majority check simply ignore the header.
 pub const A3_MAJORITY: &str = "a3-majority";
+/// In a request, lists the clusters that may serve it. In a response, names the node's cluster.
+pub const A3_CLUSTER: &str = "a3-cluster";
 
 /// The words with which an import's `read_as` reports that row labels may have been left out.
 pub(crate) const LABEL_COLUMN: &str = "the unnamed first column";

@@ -380,3 +380,32 @@ async fn write_is_applied_only_within_its_time_window() {
     }
     assert_eq!(node.get("/kv/k").await.body, "2");
 }
+
+#[tokio::test]
+async fn request_for_another_cluster_is_refused() {
+    let cluster = Cluster::of_three().await;
+    let node = cluster.at(1);
+    let first = node.request("PUT", "/kv/k", &[("a3-cluster", "*")], "1").await;
+    let own = first.header("a3-cluster").unwrap();
+    let other = "11283315-514d-80d2-a2e2-a64a6b3cd03e";
+
+    let batch = r#"{"ops":[{"op":"delete","key":"k"}]}"#;
+    for (method, path, body) in [
+        ("GET", "/kv/k", ""),
+        ("PUT", "/kv/k", "2"),
+        ("PATCH", "/kv/k?add=1", ""),
+        ("DELETE", "/kv/k", ""),
+        ("POST", "/batch", batch),
+    ] {
+        for named in [other, "none", ""] {
+            let response = node.request(method, path, &[("a3-cluster", named)], body).await;
+            assert_eq!(response.header("a3-cluster"), Some(own));
+            response.problem(421, "wrong-cluster");
+        }
+    }
+
+    for named in [own, &format!("{other}, {own}")] {
+        let response = cluster.at(2).request("GET", "/kv/k", &[("a3-cluster", named)], "").await;
+        assert_eq!(response.body, "1");
+    }
+}

@@ -30,8 +30,9 @@ const COMMON_ERRORS: &[ErrorResponse] = &[
     error(
         421,
         "UnknownHost",
-        "The node does not recognize the host name in the URL. To allow the name, add it to \
-         HTTP_HOSTS.",
+        "`unknown-host`: the node does not recognize the host name in the URL. To allow the name, \
+         add it to HTTP_HOSTS. `wrong-cluster`: the A3-Cluster header does not list the node's \
+         cluster, so the request had no effect.",
     ),
     error(431, "HeadersTooLarge", "The headers are too large."),
     error(500, "InternalError", "An internal error occurred."),

@@ -238,6 +238,9 @@ fn add_error_responses(operation: &mut Operation, id: &str, has_body: bool) {
         if error.status == 412 {
             describe_failed_condition(&mut response, error == WRITE_CONDITION_FAILED);
         }
+        if error.status == 421 {
+            describe_cluster_header(&mut response);
+        }
         if error == LOCKED {
             let holder = ContentBuilder::new().schema(Some(Object::new())).build();
             response.content =
@@ -299,6 +302,15 @@ fn describe_deadline(operation: &mut Operation) {
         let time = Object::builder().schema_type(Type::String).pattern(Some("^[0-9]{1,19}$"));
         add_request_header(operation, name, time.build(), help);
     }
+}
+
+/// Documents `A3-Cluster` with the refusal that it causes. Listing it as a parameter would change
+/// the signature of every function in generated clients.
+fn describe_cluster_header(response: &mut Response) {
+    let help = "The ID of the node's cluster. Any request may include this header too. If it lists \
+                cluster IDs, separated by commas, the nodes of all other clusters refuse the \
+                request. If it is `*`, any node serves the request and returns its cluster's ID.";
+    response.headers.insert("A3-Cluster".to_owned(), RefOr::T(header(help)));
 }
 
 /// Describes the routing hints that direct a client to a home replica for its key.

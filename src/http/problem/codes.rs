@@ -205,6 +205,12 @@ codes! {
         "This node does not know the host name in the URL. A malicious web page may have pointed \
          its own domain at the node's address (DNS rebinding). If the name is yours, add it to \
          HTTP_HOSTS. IP addresses, localhost and names without a dot always work.";
+    WrongCluster = "wrong-cluster", MISDIRECTED_REQUEST, false,
+        "The request is meant for another cluster",
+        "The A3-Cluster header of the request does not list this node's cluster, whose ID is in \
+         the same header of the response. The request had no effect. Check that all addresses of \
+         the client, such as those in A3_HOST, belong to one cluster. Run tests with \
+         `a3 dev -- COMMAND`, and do not let them overwrite A3_HOST.";
     KeyReused = "idempotency-key-reused", UNPROCESSABLE_ENTITY, false,
         "Idempotency-Key reused for a different request",
         "This Idempotency-Key was already used on this key with a different method, condition, \

@@ -3,8 +3,8 @@
 //! A single layer does all of the following, so that a request pays for one boxed future instead of
 //! ten:
 //! - It assigns a request ID, limits the size of the URI and headers, and sheds load.
-//! - It checks the host name ([`super::hosts`]), the origin ([`super::sites`]) and the access
-//!   token.
+//! - It checks the host name ([`super::hosts`]), the origin ([`super::sites`]), the access token
+//!   and the cluster ([`super::cluster_id`]).
 //! - It records metrics, renders problems, and turns a panic in a handler into a 500.
 
 use std::panic::AssertUnwindSafe;
@@ -13,7 +13,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use a3_node::kv::request::Outcome;
-use a3_node::trace;
+use a3_node::{Node, trace};
 use a3_ports::Entropy;
 use a3_types::Trace;
 use a3_types::trace::is_traceparent;
@@ -28,6 +28,7 @@ use tracing::Instrument;
 
 use super::access::{AccessCheck, LongPollResponse};
 use super::audit::AuditLog;
+use super::cluster_id::ClusterMatch;
 use super::hosts::{HostAllowlist, check_host, request_authority};
 use super::metrics::Metrics;
 use super::prefix::ProxyPrefix;
@@ -81,6 +82,7 @@ pub(in crate::http) struct Middleware {
     access_check: Option<AccessCheck>,
     audit_log: AuditLog,
     traces: Option<Arc<RecentTraces>>,
+    node: Option<Arc<Node>>,
 }
 
 impl Middleware {
@@ -103,11 +105,16 @@ impl Middleware {
             access_check,
             audit_log: AuditLog::default(),
             traces: None,
+            node: None,
         }
     }
 
     pub(in crate::http) fn with_traces(self, traces: &Arc<RecentTraces>) -> Self {
         Self { traces: Some(Arc::clone(traces)), ..self }
+    }
+
+    pub(in crate::http) fn with_node(self, node: &Arc<Node>) -> Self {
+        Self { node: Some(Arc::clone(node)), ..self }
     }
 
     /// Waits until the client may start another request. `client` is `None` for health checks and
@@ -253,6 +260,14 @@ pub(in crate::http) async fn handle<F: Future<Output = Response>>(
     }
     let had_token = verdict.is_ok() && holder.is_some();
 
+    // A client that has been turned away does not learn the cluster's ID.
+    let mut cluster_match = ClusterMatch::Accepted;
+    if verdict.is_ok() {
+        let own_cluster = || middleware.node.as_ref()?.cluster_id();
+        cluster_match = ClusterMatch::of(request.headers(), own_cluster);
+        verdict = cluster_match.check();
+    }
+
     // Run the handler as soon as the node has capacity for it.
     let client =
         (!is_probe(request.uri().path())).then(|| Requester::from_extensions(request.extensions()));
@@ -299,6 +314,7 @@ pub(in crate::http) async fn handle<F: Future<Output = Response>>(
         entry.record_response(&mut response);
     }
     add_default_headers(&method, response.headers_mut());
+    cluster_match.add_header(response.headers_mut());
     context.add_ids(&mut response);
 
     // A long poll is slow on purpose, and would distort the latency histogram.

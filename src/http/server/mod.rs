@@ -3,6 +3,7 @@
 pub(super) mod accept;
 pub(super) mod access;
 pub(super) mod audit;
+mod cluster_id;
 pub(super) mod credentials;
 mod guard;
 pub(super) mod hosts;
