@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use a3_types::limits::MEMBERS_MAX;
+use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 use hyper::Uri;
 use parking_lot::Mutex;
@@ -36,6 +37,8 @@ pub(in crate::cli) struct Host {
     /// Whether `--host` was omitted. In that case, if the default address belongs to `a3 dev`, any
     /// node of that cluster may be used.
     is_default: bool,
+    /// False if the addresses come from `A3_HOST` or from the default.
+    is_explicit: bool,
     current_address: Arc<Mutex<Option<String>>>,
     timeout: Option<Duration>,
 }
@@ -46,6 +49,7 @@ impl Host {
         Self {
             addresses: vec![address],
             is_default: false,
+            is_explicit: true,
             current_address: Arc::default(),
             timeout: None,
         }
@@ -53,6 +57,10 @@ impl Host {
 
     pub(in crate::cli) fn is_default(&self) -> bool {
         self.is_default
+    }
+
+    pub(in crate::cli) fn is_explicit(&self) -> bool {
+        self.is_explicit
     }
 
     /// Disables failover to other `a3 dev` nodes, for a request that is about one specific node.
@@ -75,7 +83,7 @@ impl Host {
     pub(in crate::cli) fn for_member(&self, address: &str) -> Result<Self, String> {
         let has_tls = self.addresses.iter().any(|address| address.starts_with(HTTPS_PREFIX));
         let scheme = if has_tls { HTTPS_PREFIX } else { "" };
-        format!("{scheme}{address}").parse()
+        Ok(Self { is_explicit: self.is_explicit, ..format!("{scheme}{address}").parse()? })
     }
 
     pub(in crate::cli) fn addresses(&self) -> &[String] {
@@ -101,7 +109,11 @@ impl Host {
 
 impl Default for Host {
     fn default() -> Self {
-        Self { is_default: true, ..Self::from_address(DEFAULT_ADDRESS.to_owned()) }
+        Self {
+            is_default: true,
+            is_explicit: false,
+            ..Self::from_address(DEFAULT_ADDRESS.to_owned())
+        }
     }
 }
 
@@ -128,7 +140,13 @@ impl FromStr for Host {
             return Err(INVALID_ADDRESS.into());
         }
 
-        Ok(Self { addresses, is_default: false, current_address: Arc::default(), timeout: None })
+        Ok(Self {
+            addresses,
+            is_default: false,
+            is_explicit: true,
+            current_address: Arc::default(),
+            timeout: None,
+        })
     }
 }
 
@@ -232,12 +250,6 @@ struct HostOptions {
     timeout: Option<Duration>,
 }
 
-impl From<HostOptions> for HostArgs {
-    fn from(options: HostOptions) -> Self {
-        Self { host: Host { timeout: options.timeout, ..options.host.unwrap_or_default() } }
-    }
-}
-
 impl Args for HostArgs {
     fn augment_args(command: Command) -> Command {
         HostOptions::augment_args(command)
@@ -250,7 +262,9 @@ impl Args for HostArgs {
 
 impl FromArgMatches for HostArgs {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        HostOptions::from_arg_matches(matches).map(Self::from)
+        let HostOptions { host, timeout } = HostOptions::from_arg_matches(matches)?;
+        let is_explicit = matches.value_source("host") == Some(ValueSource::CommandLine);
+        Ok(Self { host: Host { timeout, is_explicit, ..host.unwrap_or_default() } })
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {

@@ -10,9 +10,9 @@ use crate::cli::CliError;
 
 /// The part of a node's index page that identifies its cluster.
 #[derive(Deserialize)]
-struct Index {
+pub(super) struct Index {
     /// `None` if the node has not joined a cluster yet.
-    cluster_id: Option<String>,
+    pub(super) cluster_id: Option<String>,
 }
 
 impl Client {

@@ -13,6 +13,7 @@ mod early_response;
 pub(in crate::cli) mod host;
 pub(in crate::cli) mod membership;
 mod retry;
+pub(in crate::cli) mod test_clusters;
 
 use std::future::Future;
 use std::io;
@@ -359,6 +360,7 @@ pub(super) async fn send_streaming(
     let client = Client::new();
     let streaming_client = HyperClient::builder(TokioExecutor::new()).build(Connector::new());
     let address = client.choose_address(host).await?;
+    let headers = client.confine_to_test_clusters(&method, host, &address, headers).await?;
     let request = build_request(method, &address, path, headers, body)?;
 
     let exchange = async {

@@ -92,14 +92,15 @@ impl Client {
         body: Bytes,
     ) -> Attempt {
         let send_to = |address: String| {
-            let request = build_request(
-                method.clone(),
-                &address,
-                path,
-                headers.clone(),
-                Full::new(body.clone()),
-            );
-            async move { with_timeout(RESPONSE_TIMEOUT, host, self.exchange(&address, request?)).await }
+            let method = method.clone();
+            let headers = headers.clone();
+            let body = Full::new(body.clone());
+            async move {
+                let headers =
+                    self.confine_to_test_clusters(&method, host, &address, headers).await?;
+                let request = build_request(method, &address, path, headers, body)?;
+                with_timeout(RESPONSE_TIMEOUT, host, self.exchange(&address, request)).await
+            }
         };
 
         // Keep failing over to other nodes, unless a write may already have been applied.

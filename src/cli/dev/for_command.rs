@@ -7,6 +7,7 @@ use std::io;
 use std::os::fd::AsFd as _;
 use std::time::Duration;
 
+use a3_storage::read_identity;
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -21,6 +22,7 @@ use super::process::pid_of;
 use super::running::RunningCluster;
 use super::welcome::DevWorkspace;
 use crate::cli::client::credentials;
+use crate::cli::client::test_clusters::TEST_CLUSTER_ID_VARIABLE;
 use crate::cli::dev_control::socket::DEV_DIR_ENV_VAR;
 use crate::cli::{CliError, output};
 
@@ -54,9 +56,12 @@ pub(super) fn print_cluster_variables(
     let files = workspace.security.as_ref();
     let read = |file| std::fs::read_to_string(file).map_err(|e| CliError::for_path(file, e));
     let token = files.map(|files| read(files.token.as_path())).transpose()?;
+    let cluster_id =
+        cluster.running_nodes().find_map(|(node, _)| read_identity(&node.data_dir).ok()??.cluster);
 
-    let variables: [(&str, Option<OsString>); 5] = [
+    let variables: [(&str, Option<OsString>); 6] = [
         ("A3_HOST", Some(hosts.into())),
+        (TEST_CLUSTER_ID_VARIABLE, cluster_id.map(|id| id.to_string().into())),
         (DEV_DIR_ENV_VAR, Some(workspace.dir.into())),
         ("A3_TOKEN", token.map(Into::into)),
         ("A3_CA_FILE", files.map(|files| files.certificate.clone().into())),

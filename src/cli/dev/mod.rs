@@ -110,7 +110,8 @@ pub(super) struct Dev {
     #[arg(long, value_name = "FILE")]
     lesson: Vec<PathBuf>,
     /// Run this command against a dedicated cluster and return its exit code. A3_HOST and
-    /// A3_DEV_DIR are set to point to the cluster.
+    /// A3_DEV_DIR are set to point to the cluster. Without explicit addresses, the CLI and the
+    /// client packages then cannot write to any other.
     #[arg(last = true, value_name = "COMMAND")]
     wrapped_command: Vec<OsString>,
     /// Run the cluster on behalf of a parent `a3 dev -- COMMAND`.
