@@ -3,7 +3,7 @@
 
 const { execFile, spawn } = require("node:child_process");
 const { once } = require("node:events");
-const { mkdtemp, writeFile } = require("node:fs/promises");
+const { mkdtemp, readFile, writeFile } = require("node:fs/promises");
 const { tmpdir } = require("node:os");
 const { join } = require("node:path");
 const { createInterface } = require("node:readline");
@@ -12,13 +12,16 @@ const { findBinary } = require("./lib/program.js");
 const redirects = require("./lib/redirects.js");
 const { onAbort } = require("./lib/time.js");
 
-const VARIABLES = ["A3_HOST", "A3_DEV_DIR", "A3_TOKEN", "A3_CA_FILE"];
+const VARIABLES = ["A3_HOST", "A3_DEV_DIR", "A3_TOKEN", "A3_CA_FILE", redirects.CLUSTER_IDS];
 // The cluster runs until this script exits. Its stdin closes if the tests are killed, so no node
 // outlives them.
 const QUOTED_VARIABLES = VARIABLES.map((name) => `"$${name}"`).join(" ");
 const KEEPALIVE_SCRIPT = `printf '%s\\n' ${QUOTED_VARIABLES}; read -r line; true`;
 const COMMAND_LIMITS = { timeout: 120_000, maxBuffer: 256 * 2 ** 20 };
 const REPORTED_KEYS_MAX = 5;
+
+// Hooks may run before the first cluster starts, and after the last one has closed.
+redirects.confineWrites();
 
 /**
  * @typedef {object} ClusterOptions
@@ -48,6 +51,9 @@ const REPORTED_KEYS_MAX = 5;
 const binary = () => process.env.A3_BINARY || findBinary();
 const baseEnv = () =>
   Object.fromEntries(Object.entries(process.env).filter(([name]) => !VARIABLES.includes(name)));
+
+const readClusterId = async (/** @type {string} */ directory) =>
+  JSON.parse(await readFile(join(directory, "node1", "identity"), "utf8")).cluster;
 
 /** Replaces a report section that failed, so that its error cannot mask the test failure. */
 const unavailableSection = (/** @type {Error & { stderr?: string }} */ error) =>
@@ -131,13 +137,14 @@ class Cluster {
       variables.push([VARIABLES[variables.length], line]);
       if (variables.length < VARIABLES.length) continue;
 
-      const cluster = new Cluster(
-        Object.fromEntries(variables.filter(([, value]) => value)),
-        () => {
-          child.stdin.destroy();
-          return closed;
-        },
-      );
+      const env = Object.fromEntries(variables.filter(([, value]) => value));
+      // Binaries up to version 0.12.0 do not set it.
+      env[redirects.CLUSTER_IDS] ??= await readClusterId(env.A3_DEV_DIR);
+
+      const cluster = new Cluster(env, () => {
+        child.stdin.destroy();
+        return closed;
+      });
       cluster.#startupLogs = new Set(await cluster.#logLines().catch(() => []));
       return cluster;
     }
@@ -204,10 +211,20 @@ class Cluster {
     return this.#fault("pause", [node]);
   }
 
-  /** Cuts the links to these other nodes, or to all. Clients still reach both sides. */
-  cut(/** @type {number} */ node, /** @type {number[]} */ ...others) {
-    const links = [node, others.join(",")];
-    return others.length ? this.#fault("cut", links, links) : this.#fault("cut", [node]);
+  /**
+   * Cuts a node or a group off from these other nodes, or from all the rest, as in
+   * `cut([1, 2], [3, 4, 5])`. Clients still reach both sides.
+   * @param {number | number[]} node
+   * @param {(number | number[])[]} others
+   */
+  cut(node, ...others) {
+    const group = [node].flat();
+    const farSide = others.length ? [others.flat().join(",")] : [];
+
+    // `heal` takes one node at a time.
+    const scope = others.length ? farSide : ["--only", "cut"];
+    const healCommands = group.map((member) => [member, ...scope]);
+    return this.#fault("cut", [group.join(","), ...farSide], healCommands);
   }
 
   /** Delays each message between the node and the other nodes. */
@@ -336,8 +353,10 @@ class Cluster {
    * @param {(string | number)[]} args
    * @returns {Fault}
    */
-  #fault(kind, args, healArgs = [...args.slice(0, 1), "--only", kind]) {
-    const heal = async () => void (await this.run("dev", "heal", ...healArgs));
+  #fault(kind, args, healCommands = [[...args.slice(0, 1), "--only", kind]]) {
+    const heal = async () => {
+      for (const healArgs of healCommands) await this.run("dev", "heal", ...healArgs);
+    };
     const injection = this.run("dev", kind, ...args).then(() => ({ heal }));
 
     /** @type {Fault["during"]} */

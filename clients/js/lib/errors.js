@@ -22,7 +22,7 @@ class StoreError extends Error {
     return (
       this.status >= 500 ||
       [408, 429].includes(this.status) ||
-      ["unreachable", "conflict"].includes(this.code)
+      ["unreachable", "conflict", "wrong-cluster"].includes(this.code)
     );
   }
 }

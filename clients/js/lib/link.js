@@ -3,15 +3,17 @@
 const check = require("./check.js");
 const { ClusterClock } = require("./deadlines.js");
 const { HeldWrites } = require("./held-writes.js");
+const { ClusterIdentity } = require("./identity.js");
 const { connectionsTo } = require("./platform.js");
+const { refusedWrite } = require("./redirects.js");
 const rest = require("./rest.js");
 const { Nodes } = require("./retries.js");
 
-/** @import { Request } from "./rest.js" */
+/** @import { Request, Response } from "./rest.js" */
 /** @typedef {{token?: string, caFile?: string}} Credentials */
 /**
  * @typedef {{link: Link, node: number, limit: number, abort: AbortController,
- *   deadlineHeaders?: Record<string, string>}} Attempt
+ *   deadlineHeaders?: Record<string, string>, testClusters?: string[]}} Attempt
  */
 
 /** The connections to one cluster, and what the client knows about it. */
@@ -19,6 +21,8 @@ class Link {
   clock = new ClusterClock();
   #connections;
   #headers;
+  /** The cluster that each node named when it was last asked, which only tests do. @type {string[]} */
+  #reportedClusters = [];
 
   /**
    * @param {string | string[]} addresses
@@ -27,6 +31,7 @@ class Link {
   constructor(addresses, { token, caFile }) {
     this.addresses = check.addresses(addresses, Boolean(token || caFile));
     this.heldWrites = HeldWrites.of(this.addresses);
+    this.identity = new ClusterIdentity(this.addresses);
     this.nodes = new Nodes(this.addresses.length);
 
     this.#connections = this.addresses.map(({ origin }) => connectionsTo(origin, caFile));
@@ -40,16 +45,50 @@ class Link {
    * @param {Request} request
    * @param {Attempt} attempt
    */
-  send({ method, path, headers, body }, { node, limit, abort, deadlineHeaders }) {
+  send({ method, path, headers, body }, { node, limit, abort, deadlineHeaders, testClusters }) {
     const base = this.addresses[node].pathname.replace(/\/$/, "");
+    /** @type {Record<string, string>} */
+    const allHeaders = { ...this.#headers, ...headers, ...deadlineHeaders };
+    if (testClusters) allHeaders["A3-Cluster"] = testClusters.join(",");
+    else if (this.nodes.count > 1) allHeaders["A3-Cluster"] = this.identity.id ?? "*";
+
     return this.#connections[node].send({
       method,
       path: base + path,
-      headers: { ...this.#headers, ...headers, ...deadlineHeaders },
+      headers: allHeaders,
       body,
       signal: abort.signal,
       attemptTimeout: limit,
     });
+  }
+
+  /**
+   * Asks the node for its cluster, because up to version 0.12.0 it ignores `A3-Cluster`.
+   * @param {Attempt} attempt
+   * @param {string[]} testClusters
+   */
+  async requireTestCluster({ link, node, limit, abort }, testClusters) {
+    if (!testClusters.length) throw refusedWrite(this.addresses[node]);
+    if (testClusters.includes(this.#reportedClusters[node])) return;
+
+    const index = await this.send({ method: "GET", path: "/" }, { link, node, limit, abort });
+    const { statusCode: status, headers } = index;
+    const clusterId = rest.jsonOf({ status, headers, body: await index.bytes(), node })?.cluster_id;
+
+    this.#reportedClusters[node] = clusterId;
+    if (clusterId && !testClusters.includes(clusterId)) throw refusedWrite(this.addresses[node]);
+  }
+
+  /**
+   * Returns the error for a response that is not a result.
+   * @param {Response} response
+   * @param {Attempt} attempt
+   */
+  errorOf(response, { node, testClusters }) {
+    const address = this.addresses[node];
+    const otherId = response.status === 421 && response.headers["a3-cluster"];
+    if (!otherId) return rest.errorOfResponse(address, response);
+    return testClusters ? refusedWrite(address) : this.identity.onRefusal(node, otherId);
   }
 
   /**

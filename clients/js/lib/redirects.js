@@ -2,6 +2,10 @@
 //
 // Workers and child processes find the cluster in the environment. A client that already exists has
 // read the environment, so it follows the list of running clusters instead.
+//
+// An address can still lead to real data, for example if it comes from a `.env` file or belongs to
+// a process that started earlier. So during tests, the writes of such clients name the test
+// clusters, and no other cluster accepts them.
 "use strict";
 
 const { StoreError } = require("./errors.js");
@@ -14,10 +18,16 @@ const { getEnv, overrideEnv } = require("./platform.js");
  * @property {Set<() => void>} listeners They are called when a redirect begins or ends.
  * @property {Record<string, string | undefined>} original The values that redirects have replaced.
  * @property {() => void} [restoreEnv] Puts those values back.
+ * @property {string} [outerClusters] The value of CLUSTER_IDS between tests. It is kept here, as a
+ *   test may clear the environment.
  */
 
 // Another process cannot choose among several clusters either, so it gets an invalid name.
 const AMBIGUOUS_HOST = "http://several-test-clusters.invalid";
+// Lists the clusters that tests may write to, separated by commas.
+const CLUSTER_IDS = "A3_TEST_CLUSTER_ID";
+// Its value while tests are running, but no test cluster is.
+const NO_CLUSTER = "none";
 
 /**
  * It is global because test runners load a module several times, as in `jest.resetModules()`.
@@ -27,8 +37,11 @@ const state = (Object(globalThis)[Symbol.for("a3-store.redirects")] ??= {
   active: [],
   listeners: new Set(),
   original: {},
+  outerClusters: getEnv(CLUSTER_IDS),
 });
 const { listeners } = state;
+
+const activeClusters = () => state.active.map(({ variables }) => variables[CLUSTER_IDS]);
 
 /**
  * A3_TOKEN and A3_CA_FILE stay unchanged, because clients of other clusters need them.
@@ -36,11 +49,13 @@ const { listeners } = state;
  */
 function exportedVariables() {
   if (state.active.length === 0) return {};
-  if (state.active.length > 1) return { A3_HOST: AMBIGUOUS_HOST };
+
+  const ids = { [CLUSTER_IDS]: activeClusters().join(",") };
+  if (state.active.length > 1) return { ...ids, A3_HOST: AMBIGUOUS_HOST };
 
   const { variables } = state.active[0];
   const { A3_HOST, A3_DEV_DIR } = variables;
-  return { A3_HOST, A3_DEV_DIR, A3_TEST_CLUSTER: JSON.stringify(variables) };
+  return { ...ids, A3_HOST, A3_DEV_DIR, A3_TEST_CLUSTER: JSON.stringify(variables) };
 }
 
 /**
@@ -88,6 +103,37 @@ function begin(variables) {
   return () => publish(state.active.filter((other) => other !== redirect));
 }
 
+/** From now on, this process and its new children write only to test clusters. */
+function confineWrites() {
+  // Up to version 0.12.0, `a3 dev -- COMMAND` provides a test cluster without naming it.
+  const isWrapped = /\/a3-run-[^/]*$/.test(getEnv("A3_DEV_DIR") ?? "");
+  if (state.outerClusters || isWrapped) return;
+
+  state.outerClusters = getEnv(CLUSTER_IDS) ?? NO_CLUSTER;
+  // An edge runtime has no child processes, and cannot change its environment.
+  overrideEnv?.({ [CLUSTER_IDS]: state.outerClusters });
+}
+
+/** Returns the IDs of the test clusters, or undefined unless tests are running. */
+function writableClusters() {
+  if (!state.outerClusters && !state.active.length) return undefined;
+
+  const lists = [state.outerClusters, getEnv(CLUSTER_IDS), ...activeClusters()];
+  const ids = new Set(lists.flatMap((list) => list?.split(",") ?? []));
+  ids.delete(NO_CLUSTER);
+  return [...ids];
+}
+
+/** @param {URL} address */
+const refusedWrite = (address) =>
+  new StoreError(
+    `refusing to write to ${address} during tests, because it is not a test cluster. ` +
+      "Run the tests with `a3 dev -- COMMAND` and leave A3_HOST as it sets it (a .env file may " +
+      "override it), or pass the addresses to connect()",
+    421,
+    "not-a-test-cluster",
+  );
+
 /** Finds the test cluster that one client must use. */
 class Follower {
   #activeAtCreation = state.active;
@@ -126,4 +172,16 @@ class Follower {
   }
 }
 
-module.exports = { Follower, begin, listeners, testVariables };
+// Playwright starts its web server before any code that could start a test cluster.
+if (getEnv("PLAYWRIGHT_TEST")) confineWrites();
+
+module.exports = {
+  CLUSTER_IDS,
+  Follower,
+  begin,
+  confineWrites,
+  listeners,
+  refusedWrite,
+  testVariables,
+  writableClusters,
+};

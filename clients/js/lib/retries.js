@@ -90,7 +90,8 @@ class Nodes {
   onFailure(node, error, now) {
     if (error.status === 409) return; // A conflict is not the fault of the node.
     this.#states[node].pausedUntil = now + ROUTE_COOLDOWN;
-    if (!error.status) this.#states[node].downUntil = now + UNRESPONSIVE_COOLDOWN;
+    if (!error.status || error.code === "wrong-cluster")
+      this.#states[node].downUntil = now + UNRESPONSIVE_COOLDOWN;
     if (this.defaultNode === node) this.defaultNode = this.next(node, now);
   }
 }
@@ -105,7 +106,7 @@ const isWrongAddress = (error) => ["untrusted", "wrong-address"].includes(error.
  */
 function helpfulness(error) {
   if (error.code === "unreachable") return 0;
-  if (isWrongAddress(error) || error.code === "unknown") return 1;
+  if (isWrongAddress(error) || ["unknown", "wrong-cluster"].includes(error.code)) return 1;
   return 2;
 }
 

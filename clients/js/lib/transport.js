@@ -4,6 +4,7 @@
 const { StoreError, closedError, setMessage, withOutcome } = require("./errors.js");
 const { Link } = require("./link.js");
 const { TIMED_OUT } = require("./platform.js");
+const { writableClusters } = require("./redirects.js");
 const rest = require("./rest.js");
 const { Attempts } = require("./retries.js");
 const { Semaphore } = require("./semaphore.js");
@@ -151,7 +152,9 @@ class Transport {
    */
   request(request, sendOptions = {}) {
     return this.#retry(request, sendOptions, async (attempt) => {
-      const { link, node, abort } = attempt;
+      const { link, node, abort, testClusters } = attempt;
+      if (testClusters) await link.requireTestCluster(attempt, testClusters);
+
       const incoming = await link.send(request, attempt);
       const response = {
         status: incoming.statusCode,
@@ -164,10 +167,10 @@ class Transport {
 
       link.clock.learn(response.headers);
       sendOptions.onResponse?.(response);
-      if (!rest.isResult(request, response))
-        throw rest.errorOfResponse(link.addresses[node], response);
+      if (!rest.isResult(request, response)) throw link.errorOf(response, attempt);
       request.inspect?.(response);
 
+      link.identity.onSuccess(node, response.headers);
       link.nodes.onSuccess(node, request.route, response.headers);
       return response;
     });
@@ -235,14 +238,11 @@ class Transport {
     const { node, abort, body } = await this.#retry(request, sendOptions, async (attempt) => {
       const { link, node, abort } = attempt;
       const { statusCode: status, headers, body, bytes } = await link.send(request, attempt);
-      if (status === 200 && headers["content-type"]?.startsWith("text/event-stream"))
+      if (status === 200 && headers["content-type"]?.startsWith("text/event-stream")) {
+        link.identity.onSuccess(node, headers);
         return { node, abort, body };
-      throw rest.errorOfResponse(link.addresses[node], {
-        status,
-        headers,
-        body: await bytes(),
-        node,
-      });
+      }
+      throw link.errorOf({ status, headers, body: await bytes(), node }, attempt);
     });
 
     const stop = () => abort.abort();
@@ -323,8 +323,9 @@ class Transport {
           const { node, isClockCorrected } = attempts;
           const deadlineHeaders =
             writtenKeys && link.clock.deadlineHeaders(limit, isClockCorrected);
+          const testClusters = writtenKeys && this.#testFollower && writableClusters();
           const outcome = await withTimeout(limit, signal, (abort) =>
-            send({ link, node, limit, abort, deadlineHeaders }),
+            send({ link, node, limit, abort, deadlineHeaders, testClusters }),
           );
           if ("result" in outcome) {
             this.#succeededAt = now();
@@ -343,6 +344,7 @@ class Transport {
           error.mayBeApplied &&= Boolean(writtenKeys);
           if (mayArriveLate(error)) abandonedUntil = startedAt + limit;
 
+          link.identity.onFailure(node);
           attempts.onFailure(error, now(), elapsed);
           spareTime = attempts.spareTime(now());
           if (error.code === "mistimed") continue;

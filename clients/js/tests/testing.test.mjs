@@ -29,3 +29,17 @@ test("mistakes are named", async t => {
   assert.throws(() => cluster.connect({ nodes: [0] }), RangeError);
   await assert.rejects(Cluster.start({ settings: { DEFAULT_TTL: "soon" } }), /DEFAULT_TTL/);
 });
+
+test("groups are cut apart", async t => {
+  const cluster = await testCluster(t, { nodes: 5 });
+  const state = async () => (await cluster.run("dev", "ls")).replace(/ +\d+ +/g, " ").split(/\s+/);
+  const before = await state();
+  await cluster.run("dev", "cut", "1,2", "3,4,5");
+  const expected = await state();
+  await cluster.heal();
+
+  for (const groups of [[[1, 2], [3, 4, 5]], [[1, 2], 3, [4, 5]], [[1, 2]]]) {
+    await cluster.cut(...groups).during(async () => assert.deepEqual(await state(), expected));
+    assert.deepEqual(await state(), before);
+  }
+});

@@ -83,8 +83,13 @@ export class Cluster {
     stop(node: number): Fault;
     /** Pauses the process. Clients can connect but get no response. */
     pause(node: number): Fault;
-    /** Cuts the links to these other nodes, or to all. Clients still reach both sides. */
-    cut(node: number, ...others: number[]): Fault;
+    /**
+     * Cuts a node or a group off from these other nodes, or from all the rest, as in
+     * `cut([1, 2], [3, 4, 5])`. Clients still reach both sides.
+     * @param {number | number[]} node
+     * @param {(number | number[])[]} others
+     */
+    cut(node: number | number[], ...others: (number | number[])[]): Fault;
     /** Delays each message between the node and the other nodes. */
     slow(node: number, seconds: number): Fault;
     /** Moves the node's clock forward, or backward if `seconds` is negative. */

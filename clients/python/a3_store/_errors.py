@@ -29,7 +29,7 @@ class StoreError(Exception):
         return (
             self.status >= 500
             or self.status in (408, 429)
-            or self.code in ("unreachable", "conflict")
+            or self.code in ("unreachable", "conflict", "wrong-cluster")
         )
 
 

@@ -1,13 +1,15 @@
 """The fixture `a3_cluster`. pytest finds it as soon as this package is installed."""
 
 import os
+import re
 from collections.abc import Generator
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from ._program import find_binary
-from ._redirects import VARIABLES, restore_environment
+from ._redirects import VARIABLES, confine_writes, restore_environment
 from .testing import Cluster
 
 # pytest loads this module in every project that uses the client, so it must also work with old
@@ -21,6 +23,27 @@ def pytest_configure(config: "pytest.Config") -> None:
         "a3_cluster(nodes=3, copies=3, secure=False, settings={}): "
         "the options of the fixture a3_cluster",
     )
+
+
+def pytest_plugin_registered(plugin: object) -> None:
+    path = Path(getattr(plugin, "__file__", None) or "")
+    if path.name == "conftest.py":
+        _confine_writes_if_clusters_are_used(path)
+
+
+def pytest_collectstart(collector: "pytest.Collector") -> None:
+    if isinstance(collector, pytest.Module):
+        path = getattr(collector, "path", None) or collector.fspath
+        _confine_writes_if_clusters_are_used(Path(path))
+
+
+def _confine_writes_if_clusters_are_used(source: Path) -> None:
+    """Protects real data from the imports and fixtures that run before the first cluster starts.
+
+    Other projects must keep their access to the cluster in A3_HOST.
+    """
+    if source.is_file() and re.search(rb"a3_cluster|a3_store\.testing", source.read_bytes()):
+        confine_writes()
 
 
 @pytest.fixture

@@ -3,15 +3,24 @@
 New clients and child processes find the cluster in the environment. Because A3_HOST is set, a
 loader of `.env` files leaves it alone. A client that already exists has read the environment, so
 it follows the list of running clusters instead.
+
+An address can still lead to real data, for example if it comes from a `.env` file or belongs to a
+process that started earlier. So during tests, the writes of such clients name the test clusters,
+and no other cluster accepts them.
 """
 
 import json
 import os
 from collections.abc import Mapping
 
+from ._errors import StoreError
 from ._io import Signal
 
-VARIABLES = ("A3_HOST", "A3_DEV_DIR", "A3_TOKEN", "A3_CA_FILE")
+CLUSTER_IDS = "A3_TEST_CLUSTER_ID"
+"""Lists the clusters that tests may write to, separated by commas."""
+NO_CLUSTER = "none"
+"""Its value while tests are running, but no test cluster is."""
+VARIABLES = ("A3_HOST", "A3_DEV_DIR", "A3_TOKEN", "A3_CA_FILE", CLUSTER_IDS)
 TEST_CLUSTER = "A3_TEST_CLUSTER"
 """Holds all variables of the test cluster as JSON. The JavaScript package uses it too."""
 
@@ -21,6 +30,8 @@ has_been_active = False
 _history: list["Redirect"] = []
 """The redirects that this process has begun, oldest first."""
 _change = Signal()
+outer_clusters = os.environ.get(CLUSTER_IDS)
+"""The value of CLUSTER_IDS between tests. It is kept here, as a test may clear the environment."""
 
 
 class Redirect:
@@ -34,6 +45,7 @@ class Redirect:
         self.exported = {
             "A3_HOST": variables["A3_HOST"],
             "A3_DEV_DIR": variables["A3_DEV_DIR"],
+            CLUSTER_IDS: variables[CLUSTER_IDS],
             TEST_CLUSTER: json.dumps(variables),
         }
         self.replaced = {name: os.environ.get(name) for name in self.exported}
@@ -53,7 +65,7 @@ def restore_environment() -> None:
     That value may name an older cluster, which has closed in the meantime. Any other value is left
     alone, because the test has set it, or has already undone its own change.
     """
-    for name in ("A3_HOST", "A3_DEV_DIR", TEST_CLUSTER):
+    for name in ("A3_HOST", "A3_DEV_DIR", CLUSTER_IDS, TEST_CLUSTER):
         for redirect in reversed(_history):
             if os.environ.get(name) != redirect.exported[name]:
                 continue
@@ -67,9 +79,9 @@ def restore_environment() -> None:
 
 
 def environment() -> Mapping[str, str]:
-    """Returns the variables for a new client. If the test itself has set A3_HOST, that wins."""
+    """Returns the variables for a new client."""
     host = os.environ.get("A3_HOST")
-    # Removing A3_HOST, or restoring its regular value, does not count as setting it.
+    # A test that resets the environment keeps its cluster.
     if active and (not host or host == active[-1].regular_host):
         return active[-1].variables
 
@@ -80,6 +92,37 @@ def environment() -> Mapping[str, str]:
     # The test may have exported the cluster's credentials itself, perhaps with another token.
     ca_file = variables.get("A3_CA_FILE")
     return os.environ if ca_file and ca_file == os.environ.get("A3_CA_FILE") else variables
+
+
+def confine_writes() -> None:
+    """From now on, this process and its new children write only to test clusters."""
+    global outer_clusters
+    # Up to version 0.12.0, `a3 dev -- COMMAND` provides a test cluster without naming it.
+    is_wrapped = os.path.basename(os.environ.get("A3_DEV_DIR", "")).startswith("a3-run-")
+    if not outer_clusters and not is_wrapped:
+        outer_clusters = os.environ[CLUSTER_IDS] = os.environ.get(CLUSTER_IDS) or NO_CLUSTER
+
+
+def writable_clusters() -> set[str] | None:
+    """Returns the IDs of the test clusters, or None unless tests are running."""
+    if not (outer_clusters or active):
+        return None
+
+    ids = {redirect.variables[CLUSTER_IDS] for redirect in active}
+    for text in (outer_clusters, os.environ.get(CLUSTER_IDS)):
+        if text:
+            ids.update(text.split(","))
+    return ids - {NO_CLUSTER}
+
+
+def refused_write(url: str) -> StoreError:
+    return StoreError(
+        f"refusing to write to {url} during tests, because it is not a test cluster. "
+        "Run the tests with `a3 dev -- COMMAND` and leave A3_HOST as it sets it (a .env file may "
+        "override it), or pass the addresses to connect()",
+        421,
+        "not-a-test-cluster",
+    )
 
 
 def next_change() -> Signal:
@@ -94,3 +137,8 @@ def publish(redirects: tuple[Redirect, ...]) -> None:
     active = redirects
     has_been_active = True
     _change.set()
+
+
+# Playwright starts its web server before any code that could start a test cluster.
+if os.environ.get("PLAYWRIGHT_TEST"):
+    confine_writes()

@@ -3,6 +3,7 @@
 import random
 import sys
 
+from . import _redirects
 from ._clock import monotonic
 from ._errors import StoreError, TooFewCopies, WrongAddress
 from ._routes import Routes
@@ -18,6 +19,8 @@ def _how_to_start() -> str:
     # Tests would overwrite whatever the developer keeps in a plain `a3 dev`.
     if "pytest" in sys.modules:
         return "Use the fixture a3_cluster, run `a3 dev --rf 3 -- pytest`"
+    if _redirects.writable_clusters() is not None:
+        return "Run the tests with `a3 dev -- COMMAND`"
     return "Start a cluster with `a3 dev`"
 
 
@@ -33,7 +36,7 @@ def _helpfulness(error: StoreError) -> int:
     """
     if isinstance(error, TooFewCopies):
         return 3
-    if isinstance(error, WrongAddress):
+    if isinstance(error, WrongAddress) or error.code == "wrong-cluster":
         return 1
     return 2 if error.status else 0
 

@@ -4,6 +4,7 @@ from ._clock import monotonic
 from ._deadlines import ClusterClock
 from ._errors import StoreError, WrongAddress
 from ._held_writes import HeldWrites
+from ._identity import ClusterIdentity
 from ._responses import Response
 from ._settings import Address
 
@@ -30,6 +31,9 @@ class Routes:
         self.addresses = addresses
         self.clock = ClusterClock()
         self.held_writes = HeldWrites.of(addresses)
+        self.identity = ClusterIdentity(addresses)
+        self.reported_clusters: dict[int, str | None] = {}
+        """The cluster that each node named when it was last asked, which only tests do."""
         self.has_connected = False
         self.default_node = 0
         """The node for requests without a route, until it fails."""
@@ -68,9 +72,10 @@ class Routes:
             self.homes[route] = home
 
     def avoid(self, node: int, error: StoreError) -> None:
+        self.identity.on_failure(node)
         if error.status != 409:
             self.paused_until[node] = monotonic() + ROUTE_COOLDOWN
-        if error.status == 0 or isinstance(error, WrongAddress):
+        if error.status == 0 or error.code == "wrong-cluster" or isinstance(error, WrongAddress):
             self.down_until[node] = monotonic() + UNRESPONSIVE_COOLDOWN
         if self.default_node == node:  # Otherwise another request has chosen the next node.
             self.default_node = self.after(node)

@@ -8,10 +8,11 @@ from collections.abc import Callable
 from . import _redirects
 from ._clock import monotonic
 from ._errors import StoreError, closed_error, log, set_outcome
+from ._identity import CLUSTER_HEADER
 from ._io import Io, Job, Signal, T
 from ._requests import Callback, Request, check_callback, new_id, target
 from ._responses import Json, Response
-from ._retries import Attempts
+from ._retries import GRACE, Attempts
 from ._routes import Routes
 from ._settings import Settings, find_addresses
 
@@ -137,6 +138,7 @@ class Transport:
                     delay = attempts.on_failure(error, elapsed)
                     self._log_retry(error)
                 else:
+                    routes.identity.on_success(attempts.node, response)
                     if route:
                         routes.learn(route, attempts.node, response)
                     if "Idempotency-Key" in request.headers:
@@ -169,6 +171,16 @@ class Transport:
 
     async def _attempt(self, request: Request, attempts: Attempts, limit: float) -> Response:
         routes = attempts.routes
+        address = routes.addresses[attempts.node]
+
+        is_confined = request.is_write and self._follows_tests
+        test_clusters = _redirects.writable_clusters() if is_confined else None
+        if test_clusters is not None:
+            started_at = monotonic()
+            await self._require_test_cluster(attempts, test_clusters, limit)
+            request.headers = request.headers | {CLUSTER_HEADER: ",".join(test_clusters)}
+            limit = max(started_at + limit - monotonic(), GRACE)
+
         if request.is_write:
             request.headers = request.headers | routes.clock.deadline_headers(
                 limit, attempts.is_clock_corrected
@@ -177,7 +189,7 @@ class Transport:
         deadline = monotonic() + limit
         may_arrive_late = True  # Stays true if the call is canceled.
         try:
-            response = await self.io.send(routes.addresses[attempts.node], request, limit)
+            response = await self.io.send(address, request, limit)
             # A proxy that reports an error may still deliver the request.
             may_arrive_late = response.status >= 500 and "code" not in response.json()
         except StoreError as error:
@@ -189,11 +201,37 @@ class Transport:
             if may_arrive_late and request.is_write:
                 request.abandoned_until = deadline
 
+        if response.status == 421 and (other_id := response.headers.get(CLUSTER_HEADER)):
+            if test_clusters is not None:
+                raise _redirects.refused_write(address.url)
+            raise routes.identity.on_refusal(attempts.node, other_id)
+
         if request.is_write:
             routes.clock.learn(response)
         request.answered_by = attempts.node
         routes.has_connected = True
         return response
+
+    async def _require_test_cluster(
+        self, attempts: Attempts, test_clusters: set[str], limit: float
+    ) -> None:
+        """Asks the node for its cluster, because up to version 0.12.0 it ignores `A3-Cluster`."""
+        address = attempts.routes.addresses[attempts.node]
+        reported = attempts.routes.reported_clusters
+        if not test_clusters:
+            raise _redirects.refused_write(address.url)
+        if reported.get(attempts.node) in test_clusters:
+            return
+
+        try:
+            index = await self.io.send(address, Request("GET", "/"), limit)
+        except StoreError as error:
+            error.may_be_applied = False
+            raise
+
+        cluster_id = reported[attempts.node] = index.json().get("cluster_id")
+        if cluster_id and cluster_id not in test_clusters:
+            raise _redirects.refused_write(address.url)
 
     async def send_hedged(self, request: Request, stop: Signal, timeout: float) -> Response:
         """Sends a write to more and more nodes until one responds.

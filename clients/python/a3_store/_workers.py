@@ -6,6 +6,7 @@ get the environment that the server started with, perhaps during an earlier test
 
 import multiprocessing
 import os
+import sys
 from collections.abc import Callable, Mapping
 
 from . import _redirects
@@ -22,6 +23,13 @@ def redirect_new_workers() -> None:
     config["a3_store"] = _Inheritance()
 
 
+def stop_reused_workers() -> None:
+    """Makes joblib start new workers, because those that it keeps cannot be redirected."""
+    loky = sys.modules.get("joblib.externals.loky.reusable_executor")
+    if executor := getattr(loky, "_executor", None):
+        executor.shutdown()
+
+
 class _Inheritance:
     """Pickling takes a snapshot in the parent, and unpickling applies it in the worker."""
 
@@ -30,13 +38,16 @@ class _Inheritance:
             return tuple, ()  # The workers of other tests need not even import this package.
 
         variables = {name: os.environ[name] for name in _INHERITED_VARIABLES if name in os.environ}
-        return _inherit, (_redirects.active, variables)
+        return _inherit, (_redirects.active, _redirects.outer_clusters, variables)
 
 
-def _inherit(redirects: tuple[Redirect, ...], variables: Mapping[str, str]) -> _Inheritance:
+def _inherit(
+    redirects: tuple[Redirect, ...], outer_clusters: str | None, variables: Mapping[str, str]
+) -> _Inheritance:
     for name in _INHERITED_VARIABLES:
         os.environ.pop(name, None)
     os.environ.update(variables)
+    _redirects.outer_clusters = outer_clusters
     _redirects.publish(redirects)
 
     # The result stays in the worker's Process, and so reaches the worker's own workers.

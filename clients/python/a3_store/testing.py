@@ -9,7 +9,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
@@ -17,9 +17,9 @@ from typing import Any
 
 import a3_store
 from a3_store._program import find_binary
-from a3_store._redirects import VARIABLES, Redirect
+from a3_store._redirects import CLUSTER_IDS, VARIABLES, Redirect, confine_writes
 from a3_store._requests import text_of
-from a3_store._workers import redirect_new_workers
+from a3_store._workers import redirect_new_workers, stop_reused_workers
 
 __all__ = ["Cluster", "ClusterError", "Fault", "Timeline"]
 
@@ -52,13 +52,14 @@ class Fault:
 
     _cluster: "Cluster"
     _inject_args: tuple[object, ...]
-    _heal_args: tuple[object, ...]
+    _heal_commands: tuple[tuple[object, ...], ...]
 
     def __repr__(self) -> str:
         return f"<Fault: {' '.join(map(str, self._inject_args))}>"
 
     def heal(self) -> None:
-        self._cluster.run("dev", "heal", *self._heal_args)
+        for arguments in self._heal_commands:
+            self._cluster.run("dev", "heal", *arguments)
 
     def __enter__(self) -> "Fault":
         return self
@@ -109,6 +110,10 @@ class Cluster:
         secure: bool = False,
         settings: Mapping[str, str] | None = None,
     ) -> None:
+        # A test run needs protection between its clusters too. A notebook may return to real data.
+        if "a3_store._pytest_plugin" in sys.modules:
+            confine_writes()
+
         self._binary = _require_binary()
         self._base_env = {
             name: value for name, value in os.environ.items() if name not in VARIABLES
@@ -140,6 +145,10 @@ class Cluster:
                 output = errors.read().decode(errors="replace")
                 raise ClusterError(f"{self._binary} failed to start a cluster:\n{output}")
 
+        if CLUSTER_IDS not in self.env:  # Binaries up to version 0.12.0 do not set it.
+            identity = Path(self.env["A3_DEV_DIR"], "node1", "identity")
+            self.env[CLUSTER_IDS] = json.loads(identity.read_bytes())["cluster"]
+
         self.addresses = self.env["A3_HOST"].split(",")
         self._startup_logs = set(_report_section(self._logs).splitlines())
         self._started_at = time.monotonic()
@@ -147,6 +156,7 @@ class Cluster:
         self._stores: list[a3_store.Store] = []
         self._redirect = Redirect(self.env)
         redirect_new_workers()  # Again, because a worker replaces its Process after its imports.
+        stop_reused_workers()
 
     def __repr__(self) -> str:
         state = "running" if self._process.poll() is None else "closed"
@@ -168,6 +178,7 @@ class Cluster:
             if self._process.returncode is None:
                 stack.callback(self._process.communicate, "\n", _COMMAND_TIMEOUT)
             stack.callback(self._redirect.end)
+            stack.callback(stop_reused_workers)
             while self._stores:
                 stack.callback(self._stores.pop().close)
 
@@ -199,13 +210,19 @@ class Cluster:
         """Pauses the process. Clients can connect but get no response."""
         return self._fault("pause", node)
 
-    def cut(self, node: int, *others: int) -> Fault:
-        """Cuts the links to these other nodes, or to all. Clients still reach both sides."""
-        if not others:
-            return self._fault("cut", node)
-        links = (node, ",".join(map(str, others)))
-        self.run("dev", "cut", *links)
-        return Fault(self, ("cut", *links), links)
+    def cut(self, node: int | Iterable[int], *others: int | Iterable[int]) -> Fault:
+        """Cuts a node or a group off from these other nodes, or from all the rest.
+
+        For example, `cut([1, 2], [3, 4, 5])`. Clients still reach both sides.
+        """
+        group = _flatten(node)
+        far_side = [",".join(_flatten(*others))] if others else []
+        command = ("cut", ",".join(group), *far_side)
+        self.run("dev", *command)
+
+        # `heal` takes one node at a time.
+        scope = far_side or ["--only", "cut"]
+        return Fault(self, command, tuple((member, *scope) for member in group))
 
     def slow(self, node: int, seconds: float | timedelta) -> Fault:
         """Delays each message between the node and the other nodes."""
@@ -320,7 +337,7 @@ class Cluster:
 
     def _fault(self, kind: str, *arguments: object) -> Fault:
         self.run("dev", kind, *arguments)
-        return Fault(self, (kind, *arguments), (*arguments[:1], "--only", kind))
+        return Fault(self, (kind, *arguments), ((*arguments[:1], "--only", kind),))
 
     def _addresses_of(self, nodes: tuple[int, ...]) -> list[str]:
         if any(node not in range(1, len(self.addresses) + 1) for node in nodes):
@@ -337,6 +354,17 @@ def _report_section(build: Callable[..., str], *arguments: object) -> str:
         return build(*arguments)
     except Exception as error:  # noqa: BLE001
         return "  not available: " + str(error).partition("\n")[0]
+
+
+def _flatten(*groups: int | Iterable[int]) -> list[str]:
+    """Lists the nodes of arguments that are each one node or several."""
+    nodes: list[str] = []
+    for group in groups:
+        if isinstance(group, Iterable) and not isinstance(group, str):
+            nodes.extend(map(text_of, group))
+        else:
+            nodes.append(text_of(group))
+    return nodes
 
 
 def _milliseconds(duration: float | timedelta) -> int:

@@ -61,3 +61,17 @@ def test_mistakes_are_named(a3_cluster: Cluster, monkeypatch: pytest.MonkeyPatch
     monkeypatch.setenv("A3_BINARY", "/missing/a3")
     with pytest.raises(ClusterError, match="/missing/a3 was not found"):
         Cluster()
+
+
+@pytest.mark.a3_cluster(nodes=5)
+def test_groups_are_cut_apart(a3_cluster: Cluster) -> None:
+    before = state_of(a3_cluster)
+    a3_cluster.run("dev", "cut", "1,2", "3,4,5")
+    expected = state_of(a3_cluster)
+    a3_cluster.heal()
+
+    groups: list[Any] = [([1, 2], [3, 4, 5]), ((1, 2), 3, range(4, 6)), ([1, 2],)]
+    for arguments in groups:
+        with a3_cluster.cut(*arguments):
+            assert state_of(a3_cluster) == expected, arguments
+        assert state_of(a3_cluster) == before, arguments
