@@ -111,7 +111,7 @@ pub(crate) fn open(
     }
 
     let io_error = |source| OpenError::Io { path: options.data_dir.clone(), source };
-    if checks.has_new_log {
+    if !dir.has_valid_log() {
         start_log(&engine.conn, &dir.database_path(), options.durability)
             .map_err(|e| OpenError::sqlite(&dir.database_path(), &e))?;
     }
@@ -203,6 +203,7 @@ fn open_checked(
         log::info!(%error, "cannot renew the hard link to the write-ahead log");
     }
 
+    let has_new_log = !dir.has_valid_log();
     let engine = match Engine::open(&path, options.node, options.durability, options.hint_bytes_max)
     {
         Err(OpenError::NewerSchema { found, .. })
@@ -220,7 +221,6 @@ fn open_checked(
     match page_check::check_contents(&engine.conn, check_pages) {
         Ok(None) => {
             let are_checked = check_pages || !replaceable || bytes == 0;
-            let has_new_log = !dir.has_valid_log();
             Ok((
                 engine,
                 CheckOutcome { pages_checked: are_checked, reader_role: reader, has_new_log },

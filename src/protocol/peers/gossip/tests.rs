@@ -161,6 +161,12 @@ fn after_the_accuser_stopped(suspect_knows: bool) -> (Membership, Membership, Ve
     (b, c, timers.into_iter().map(|(_, timer)| timer).collect())
 }
 
+/// Fires the timers of a suspicion, and returns the next timer that is due.
+fn repeat_suspicion(machine: &mut Membership, timers: Vec<Timer>) -> Timer {
+    let next_timers = timers.into_iter().flat_map(|timer| machine.on_timer(timer).timers);
+    next_timers.min_by_key(|(delay, _)| *delay).unwrap().1
+}
+
 fn state_of_third(machine: &Membership) -> State {
     machine.members().find(|(id, _)| id.node == NodeNum(3)).unwrap().1
 }
@@ -168,8 +174,8 @@ fn state_of_third(machine: &Membership) -> State {
 #[test]
 fn suspicion_is_resolved_even_if_its_accuser_has_stopped() {
     let (mut b, mut c, timers) = after_the_accuser_stopped(false);
-    let timers: Vec<_> = timers.into_iter().flat_map(|timer| b.on_timer(timer).timers).collect();
-    let packets = timers.into_iter().flat_map(|(_, timer)| b.on_timer(timer).packets).collect();
+    let deadline = repeat_suspicion(&mut b, timers);
+    let packets = b.on_timer(deadline).packets;
     assert_eq!(state_of_third(&b), State::Down);
 
     deliver_all(&mut [&mut b, &mut c], packets);
@@ -187,20 +193,21 @@ fn stale_suspicion_is_refuted_through_a_third_member() {
         deliver_all(&mut [&mut a, &mut b, &mut c], packets);
     }
     let suspect = Member::new(id(3, 1), 0, State::Suspect);
-    let timers = a.step(|foca, out| foca.apply_many([suspect].into_iter(), false, out)).timers;
+    let suspected = a.step(|foca, out| {
+        out.has_notifications = true;
+        foca.apply_many([suspect].into_iter(), false, out)
+    });
+    let timers = suspected.timers.into_iter().map(|(_, timer)| timer).collect();
     let gossip = |machine: &mut Membership| machine.step(|foca, out| foca.gossip(out)).packets;
 
-    let deadlines: Vec<_> =
-        timers.into_iter().flat_map(|(_, timer)| a.on_timer(timer).timers).collect();
+    let deadline = repeat_suspicion(&mut a, timers);
     deliver_all(&mut [&mut b], gossip(&mut a));
     assert_eq!(state_of_third(&b), State::Suspect, "the others hear of no verdict");
 
     deliver_all(&mut [&mut c], gossip(&mut b));
     deliver_all(&mut [&mut b], gossip(&mut c));
     deliver_all(&mut [&mut a], gossip(&mut b));
-    for (_, timer) in deadlines {
-        a.on_timer(timer);
-    }
+    a.on_timer(deadline);
     assert_eq!(state_of_third(&a), State::Alive);
 }
 
