@@ -26,6 +26,7 @@ use super::database::wal::{CheckpointMode, WalStatus, checkpoint};
 use super::disk_space::free_pages::Reclaimer;
 use super::disk_space::{Disk, DiskUsage};
 use super::index::counters::Counters;
+use super::startup::data_dir::FileMarkNote;
 use super::status::StoreStatus;
 use super::threads;
 
@@ -46,20 +47,8 @@ const VACUUM_BYTES_MAX: u64 = 16 * 1024 * 1024;
 /// How many times a backup tries to complete a checkpoint. Each attempt may wait for readers.
 const SNAPSHOT_ATTEMPTS: usize = 50;
 
-/// What is known about the database file since the writer last asked.
-#[derive(Default)]
-enum FileState {
-    #[default]
-    BehindLog,
-    /// A checkpoint has run, but commits may have followed it.
-    Checkpointed,
-    /// The store was opened without a log.
-    Complete,
-}
-
 #[derive(Default)]
 struct CheckpointSignal {
-    file_state: FileState,
     is_due: bool,
     has_new_commits: bool,
     /// The bytes of the log that the last checkpoint could not copy. They do not count toward the
@@ -82,6 +71,7 @@ pub(crate) struct Checkpointer {
     status: Arc<StoreStatus>,
     counters: Arc<Counters>,
     pub(crate) disk: Disk,
+    file_mark: FileMarkNote,
 }
 
 impl Checkpointer {
@@ -89,31 +79,19 @@ impl Checkpointer {
         status: Arc<StoreStatus>,
         counters: Arc<Counters>,
         disk: Disk,
-        has_new_log: bool,
+        file_mark: FileMarkNote,
     ) -> Self {
-        let file_state = if has_new_log { FileState::Complete } else { FileState::BehindLog };
         let checkpointer = Self {
-            signal: Mutex::new(CheckpointSignal { file_state, ..CheckpointSignal::default() }),
+            signal: Mutex::default(),
             wakeup: Condvar::new(),
             log_restarted: Condvar::new(),
             status,
             counters,
             disk,
+            file_mark,
         };
         checkpointer.publish_sizes();
         checkpointer
-    }
-
-    /// Whether the database file durably contains all of the writer's commits, so that its next one
-    /// may begin a new log. The writer asks before each commit.
-    pub(crate) fn is_log_finished(&self, conn: &Connection) -> bool {
-        let file_state = std::mem::take(&mut self.signal.lock().file_state);
-        match file_state {
-            FileState::BehindLog => false,
-            FileState::Checkpointed => checkpoint(conn, &CheckpointMode::Noop)
-                .is_ok_and(|(is_blocked, log)| !is_blocked && log.uncopied_bytes() == 0),
-            FileState::Complete => true,
-        }
     }
 
     /// Wakes the checkpointer if the log has grown enough for a checkpoint. If the log has reached
@@ -229,11 +207,16 @@ impl Checkpointer {
     }
 
     fn step(&self, conn: &Connection, is_too_long: bool) {
+        let mark = self.status.disk_mark();
         let Some((_, log)) = self.try_checkpoint(conn, &CheckpointMode::Passive) else { return };
-        let mut signal = self.signal.lock();
-        signal.uncopied_bytes = log.uncopied_bytes();
-        signal.file_state = FileState::Checkpointed;
-        drop(signal);
+        self.signal.lock().uncopied_bytes = log.uncopied_bytes();
+
+        // SQLite syncs the file only if no commit has overtaken the checkpoint, so ask again.
+        if let Ok((false, current)) = checkpoint(conn, &CheckpointMode::Noop)
+            && current.uncopied_bytes() == 0
+        {
+            self.file_mark.record(mark);
+        }
 
         if is_too_long {
             self.between_commits(conn, || self.truncate_log(conn));
@@ -263,10 +246,10 @@ impl Checkpointer {
             }
             return None;
         }
+        self.file_mark.record(self.status.disk_mark());
 
         let mut signal = self.signal.lock();
         signal.log_restarts += 1;
-        signal.file_state = FileState::Checkpointed;
         signal.is_wal_pinned = false;
         signal.uncopied_bytes = 0;
         self.log_restarted.notify_one();

@@ -23,14 +23,14 @@ use tokio::time::Instant;
 
 use super::checkpoint::Checkpointer;
 use super::database::batch_error::BatchError;
-use super::database::{connection, disk_mark};
+use super::database::connection;
 use super::disk_space::WriteBudget;
 use super::engine::{BATCH_BYTES_MAX, Engine, Mutation, MutationOutcome};
 use super::status::StoreStatus;
 use super::tables::row;
 use super::write_queue::{BATCH_MUTATIONS_MAX, MutationJob, MutationReplyTo, WriteQueue};
 
-/// The time between increments of the disk mark in one log, the counter that lets peers detect a disk
+/// The minimum time between increments of the disk mark, the counter that lets peers detect a disk
 /// rollback. An increment is added to a regular commit, and never triggers one.
 const DISK_MARK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -65,9 +65,10 @@ impl WriterThread {
             while !jobs.is_empty() {
                 self.expedite_clock_reservations(&mut jobs);
 
-                let mark = self.next_disk_mark(last_mark_at);
-                if mark.is_some() {
+                let mut mark = None;
+                if last_mark_at.is_none_or(|at| at.elapsed() >= DISK_MARK_INTERVAL) {
                     last_mark_at = Some(Instant::now());
+                    mark = Some(self.status.disk_mark() + 1);
                 }
                 self.commit_next_batch(&mut jobs, mark);
             }
@@ -148,15 +149,6 @@ impl WriterThread {
         for reservation in reservations.into_iter().rev() {
             jobs.push_front(reservation);
         }
-    }
-
-    /// Returns the disk mark that the next commit should save, if one is due.
-    fn next_disk_mark(&self, last_mark_at: Option<Instant>) -> Option<u64> {
-        let mark = self.status.disk_mark();
-        if self.checkpointer.is_log_finished(&self.engine.conn) {
-            return Some(disk_mark::first_of_next_log(mark));
-        }
-        last_mark_at.is_none_or(|at| at.elapsed() >= DISK_MARK_INTERVAL).then_some(mark + 1)
     }
 
     /// Commits the first of `jobs` in one transaction, along with a new disk mark if one is given.

@@ -100,7 +100,7 @@ fn explain(dir: &Path, nodes: &[u16], waiting: &[WaitingNode]) -> String {
     if !databases.is_empty() {
         lines.push("    To copy the remaining keys into the new cluster once it is up:".to_owned());
     }
-    for node in waiting.iter().filter(|node| node.problem.has_foreign_log()) {
+    for node in waiting.iter().filter(|node| node.problem == DatabaseProblem::LogOfOtherRun) {
         // The export would apply this log to a database that it does not belong to.
         let log = quoted_path(&node.data_dir.join("a3.db-wal"));
         lines.push(format!("      mv {log} {log}.other"));

@@ -35,10 +35,9 @@ impl NodeClock {
     /// `None` and leaves the clock unchanged if the reservation is used up or `above` is too far
     /// ahead.
     ///
-    /// The timestamp follows the wall clock even if no peer has confirmed it, so the caller must have
-    /// validated that clock.
+    /// The timestamp is never behind the wall clock, so the caller must have validated that clock.
     pub fn issue(&self, above: Hlc) -> Option<Hlc> {
-        self.issue_with(above, |state, wall_ms| self.corrected_wall_ms(state, wall_ms))
+        self.issue_with(above, |_, wall_ms| wall_ms)
     }
 
     /// Like [`Self::issue`], but lets the caller choose the timestamp's lower bound, which

@@ -20,8 +20,6 @@
 //! - The wall clock is *confirmed* if more than half of the members' clocks are at most
 //!   `CLOCK_SKEW_MAX` behind it. An unconfirmed wall clock advances neither the hybrid time in
 //!   message headers nor the reservation, unless `kv::coordinator::clock_check` admits a write.
-//! - The hybrid clock does not follow a wall clock that is ahead of the majority's. Otherwise, a
-//!   write that failed on a node that is cut off could later beat the writes that came after it.
 //! - While the wall clock is too far from the median of the known clocks, no timestamp is issued or
 //!   reserved.
 //! - After a crash, the node still accepts every timestamp that it has stored. To ensure this, the
@@ -180,21 +178,11 @@ impl NodeClock {
         self.state.lock().hybrid_clock.now(0)
     }
 
-    /// Returns the corrected wall clock if a majority of the members' clocks confirm it, and zero
+    /// Returns the wall clock's time if a majority of the members' clocks confirm it, and zero
     /// otherwise.
     fn confirmed_wall_ms(&self, state: &mut ClockState) -> u64 {
         let wall_ms = self.wall_ms();
-        if !self.majority_confirms(state, wall_ms, self.monotonic_ms()) {
-            return 0;
-        }
-        self.corrected_wall_ms(state, wall_ms)
-    }
-
-    /// Takes the wall clock's lead over the majority off it. A lead beyond `CLOCK_SKEW_MAX` stays,
-    /// because the node then either rejects writes or has only outdated samples.
-    fn corrected_wall_ms(&self, state: &mut ClockState, wall_ms: u64) -> u64 {
-        let lead_ms = self.member_clocks(state).lead_ms(wall_ms, self.monotonic_ms());
-        if lead_ms <= self.skew_max_ms { wall_ms.saturating_sub(lead_ms) } else { wall_ms }
+        if self.majority_confirms(state, wall_ms, self.monotonic_ms()) { wall_ms } else { 0 }
     }
 
     fn majority_confirms(&self, state: &mut ClockState, wall_ms: u64, now_ms: u64) -> bool {

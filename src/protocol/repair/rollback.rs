@@ -1,7 +1,7 @@
 //! Detects a disk that went back in time: an older copy was restored, or the disk lost writes.
 //!
 //! The database contains a counter called the *disk mark*, which is incremented as part of a
-//! commit, about once per second. A node includes its mark in every message, and each member
+//! commit, at most once per second. A node includes its mark in every message, and each member
 //! keeps the highest mark of every instance in memory. Every message also echoes the mark that the
 //! sender remembers for the recipient.
 //!

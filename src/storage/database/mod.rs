@@ -2,7 +2,6 @@
 
 pub(crate) mod batch_error;
 pub(crate) mod connection;
-pub(crate) mod disk_mark;
 pub(crate) mod files;
 pub(crate) mod migrations;
 pub(crate) mod open_error;

@@ -7,7 +7,7 @@
 //! | a database without an identity | the start fails | `data_dir/mod.rs` |
 //! | a log that `sqlite3` has merged | the instance continues | `data_dir/log_link.rs` |
 //! | a lost database or log | the database is *unusable* | `data_dir/problem.rs` |
-//! | an older database beside a log | the database is *unusable* | `data_dir/problem.rs` |
+//! | an older database beside a log | the database is *unusable* | `data_dir/file_mark.rs` |
 //! | a damaged page or schema | the database is *unusable* | `page_check.rs` |
 //! | a lost log, and `accept-loss` | the instance continues | `data_dir/mod.rs` |
 //! | unusable, no other members | the start fails | `data_dir/succession.rs` |
@@ -73,8 +73,8 @@ pub(crate) struct CheckOutcome {
     pub(crate) pages_checked: bool,
     /// How to open read connections. Memory mapping is disabled if the file has an unreadable page.
     pub(crate) reader_role: Role,
-    /// Whether there was no log, so that the database file contains every commit.
-    pub(crate) has_new_log: bool,
+    /// Whether the last run left a log, so that the database file may lack some commits.
+    pub(crate) had_log: bool,
 }
 
 /// Opens the database, or a scratch one if it is unusable. Records on disk that the directory is in
@@ -203,7 +203,7 @@ fn open_checked(
         log::info!(%error, "cannot renew the hard link to the write-ahead log");
     }
 
-    let has_new_log = !dir.has_valid_log();
+    let had_log = dir.has_valid_log();
     let engine = match Engine::open(&path, options.node, options.durability, options.hint_bytes_max)
     {
         Err(OpenError::NewerSchema { found, .. })
@@ -221,10 +221,7 @@ fn open_checked(
     match page_check::check_contents(&engine.conn, check_pages) {
         Ok(None) => {
             let are_checked = check_pages || !replaceable || bytes == 0;
-            Ok((
-                engine,
-                CheckOutcome { pages_checked: are_checked, reader_role: reader, has_new_log },
-            ))
+            Ok((engine, CheckOutcome { pages_checked: are_checked, reader_role: reader, had_log }))
         }
         Ok(Some(reason)) => Err(damaged(reason)),
         Err(error) => Err(OpenError::sqlite(&path, &error)),

@@ -123,6 +123,11 @@ impl SqliteStore {
 
         let mark = singletons::load_disk_mark(&engine.conn)
             .map_err(|e| OpenError::damaged(&database, &e))?;
+        let file_mark = dir.new_file_mark_note(&identity);
+        if !pages.had_log {
+            file_mark.record(mark);
+        }
+
         let status = Arc::new(StoreStatus::new(clock, mark));
         status.set_has_other_replicas(identity.has_peers());
         engine.metrics.share_damaged_keys_with(&status.metrics);
@@ -133,8 +138,7 @@ impl SqliteStore {
 
         let disk = Disk::new(database.clone(), dir.wal_path(), options.wal_bytes_max);
         disk.measure(&engine.conn, &status);
-        let checkpointer =
-            Checkpointer::new(status.clone(), counters.clone(), disk, pages.has_new_log);
+        let checkpointer = Checkpointer::new(status.clone(), counters.clone(), disk, file_mark);
 
         let io_error = |source| OpenError::Io { path: database.clone(), source };
         let (pool, pool_thread) =

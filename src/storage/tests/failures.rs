@@ -7,6 +7,7 @@ use futures_util::FutureExt;
 use super::*;
 use crate::checkpoint::Checkpointer;
 use crate::database::schema;
+use crate::startup::data_dir::FileMarkNote;
 use crate::status::StoreStatus;
 use crate::write_queue::{MutationJob, MutationReplyTo, WriteQueue};
 use crate::writer::WriterThread;
@@ -316,7 +317,7 @@ fn store_accepts_no_writes_after_a_failed_commit() {
         status.clone(),
         engine.counters.clone(),
         disk_space::Disk::new(database, wal, 1 << 28),
-        false,
+        FileMarkNote::default(),
     ));
 
     let queue = Arc::new(WriteQueue::new(usize::MAX));

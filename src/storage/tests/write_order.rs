@@ -7,6 +7,7 @@ use super::failures::engine;
 use super::*;
 use crate::checkpoint::Checkpointer;
 use crate::engine::BATCH_BYTES_MAX;
+use crate::startup::data_dir::FileMarkNote;
 use crate::status::StoreStatus;
 use crate::write_queue::{MutationJob, MutationReplyTo, WriteQueue};
 use crate::writer::WriterThread;
@@ -40,8 +41,12 @@ fn run_writer(dir: &Path, queue: Arc<WriteQueue>) {
     let engine = engine(dir);
     let status = Arc::new(StoreStatus::new(Arc::new(SystemClock), 0));
     let disk = disk_space::Disk::new(dir.join("a3.db"), dir.join("a3.db-wal"), 1 << 28);
-    let checkpointer =
-        Arc::new(Checkpointer::new(status.clone(), engine.counters.clone(), disk, false));
+    let checkpointer = Arc::new(Checkpointer::new(
+        status.clone(),
+        engine.counters.clone(),
+        disk,
+        FileMarkNote::default(),
+    ));
     let watermarks = PrefixRules::default();
     WriterThread { engine, queue, value_pool: ValuePool::new(0), status, checkpointer, watermarks }
         .run();

@@ -6,6 +6,7 @@
 //! identity             the node's identity, and how its last process ended; outlives the database
 //! a3.db                the database, with a3.db-wal and a3.db-shm while it is open
 //! a3.db-wal.link       a hard link to the log, which shows whether a deleted log was merged first
+//! file-mark            how far a3.db had come without its log, which exposes an older copy of it
 //! spare                reserves 1 MiB, and is deleted if the disk is full at startup
 //! backup.tmp           a backup in progress; the next start deletes one that a crash left
 //! restoring            a backup is being restored: no node starts until that is done
@@ -28,6 +29,7 @@
 //! - Nothing is set aside until the members have admitted that new instance.
 //! - A log is never used with another database: it is set aside before a new database is created.
 
+mod file_mark;
 mod log_link;
 mod problem;
 mod succession;
@@ -47,6 +49,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::database::files::{is_non_empty, sync_directory};
 use crate::{OpenError, disk_space};
+pub(crate) use file_mark::FileMarkNote;
 pub use problem::{DatabaseProblem, accept_loss, can_restore_log, find_problem};
 use succession::Successor;
 pub use succession::pending_problem;
@@ -63,6 +66,7 @@ const IDENTITY_FILE: &str = "identity";
 const WAL_FILE: &str = "a3.db-wal";
 const WAL_LINK_FILE: &str = "a3.db-wal.link";
 const NEW_WAL_LINK_FILE: &str = "a3.db-wal.link.new";
+const FILE_MARK_FILE: &str = "file-mark";
 const SHM_FILE: &str = "a3.db-shm";
 const SCRATCH_DIR: &str = "successor.tmp";
 const ACCEPT_LOSS_FILE: &str = "accept-loss";
@@ -246,6 +250,10 @@ impl DataDir {
 
     pub(crate) fn wal_path(&self) -> PathBuf {
         self.active_dir().join(WAL_FILE)
+    }
+
+    pub(crate) fn new_file_mark_note(&self, identity: &Identity) -> FileMarkNote {
+        FileMarkNote::create(&self.active_dir(), identity)
     }
 
     pub(super) fn has_valid_log(&self) -> bool {

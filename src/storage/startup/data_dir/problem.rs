@@ -8,12 +8,11 @@ use a3_ports::log;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    ACCEPT_LOSS_FILE, DATABASE_FILE, IdentityFile, LastRun, WAL_FILE, WAL_LINK_FILE, log_link,
+    ACCEPT_LOSS_FILE, DATABASE_FILE, IdentityFile, LastRun, WAL_FILE, WAL_LINK_FILE, file_mark,
+    log_link,
 };
 use crate::OpenError;
 use crate::database::files::{is_non_empty, sync_directory};
-use crate::database::{connection, disk_mark};
-use crate::tables::singletons;
 
 /// Releases with at least this schema version always write [`LastRun::had_wal_content`].
 pub(super) const FIRST_SCHEMA_WITH_WAL_FLAG: u32 = 7;
@@ -28,10 +27,8 @@ pub enum DatabaseProblem {
     #[error("its write-ahead log is missing after an unclean shutdown, or was overwritten")]
     LogLost,
     /// Older files were copied over the directory of a crashed node, as `git checkout` does.
-    #[error("its write-ahead log belongs to a different run than the other files")]
+    #[error("its write-ahead log does not belong to the other files, which may be older copies")]
     LogOfOtherRun,
-    #[error("the database file is an older copy, which its write-ahead log does not continue")]
-    OlderThanLog,
     #[error("{0}")]
     FoundWhileServing(String),
     #[error("{0}")]
@@ -41,15 +38,7 @@ pub enum DatabaseProblem {
 impl DatabaseProblem {
     /// Whether the database may still be usable, if an operator gives up the writes that it lacks.
     pub fn can_accept_loss(&self) -> bool {
-        matches!(
-            self,
-            Self::LogLost | Self::LogOfOtherRun | Self::OlderThanLog | Self::FoundWhileServing(_)
-        )
-    }
-
-    /// Whether SQLite would apply a log that does not belong to the database file.
-    pub fn has_foreign_log(&self) -> bool {
-        matches!(self, Self::LogOfOtherRun | Self::OlderThanLog)
+        matches!(self, Self::LogLost | Self::LogOfOtherRun | Self::FoundWhileServing(_))
     }
 
     /// Describes the problem, and how to accept the loss if that is possible.
@@ -109,24 +98,7 @@ pub(super) fn find(dir: &Path, file: &IdentityFile) -> io::Result<Option<Databas
     if is_log_lost(dir, &file.last_run)? {
         return Ok(Some(DatabaseProblem::LogLost));
     }
-    Ok(is_older_than_log(dir).then_some(DatabaseProblem::OlderThanLog))
-}
-
-/// Whether the database file was replaced with a copy from before its log began. An unreadable mark
-/// proves nothing, because a crash during a checkpoint leaves a file that only its log completes.
-fn is_older_than_log(dir: &Path) -> bool {
-    if log_link::read_header(&dir.join(WAL_FILE)).is_none() {
-        return false;
-    }
-
-    let read_mark = |reads_log| {
-        let conn = connection::open_untouched(&dir.join(DATABASE_FILE), reads_log).ok()?;
-        singletons::find_disk_mark(&conn).ok()?
-    };
-    match (read_mark(false), read_mark(true)) {
-        (Some(in_file), Some(in_log)) => disk_mark::has_gap(in_file, in_log),
-        _ => false,
-    }
+    Ok(file_mark::has_gone_back(dir, &file.identity).then_some(DatabaseProblem::LogOfOtherRun))
 }
 
 /// Whether the log of a crashed run is gone, and may have held commits that the database lacks.

@@ -151,7 +151,7 @@ impl DataDir {
     /// Keeps a log whose writes are being given up, under a name that SQLite ignores.
     pub(super) fn keep_unused_log(&self, problem: &DatabaseProblem, now_ms: u64) -> io::Result<()> {
         let log = match problem {
-            _ if problem.has_foreign_log() => WAL_FILE,
+            DatabaseProblem::LogOfOtherRun => WAL_FILE,
             DatabaseProblem::LogLost => WAL_LINK_FILE,
             _ => return Ok(()),
         };

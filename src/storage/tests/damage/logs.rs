@@ -118,10 +118,32 @@ fn log_is_not_applied_to_an_older_database_file() {
     let store = open(live.path());
     call(&*store, write("k2", 2, value(2)));
     copy("identity");
+    copy("file-mark");
     copy("a3.db-wal");
 
-    assert_eq!(find_problem(dir.path()).unwrap(), Some(DatabaseProblem::OlderThanLog));
+    assert_eq!(find_problem(dir.path()).unwrap(), Some(DatabaseProblem::LogOfOtherRun));
     assert_replaced(dir.path(), &original, "an older a3.db");
+}
+
+#[test]
+fn database_file_from_before_a_busy_run_is_noticed() {
+    let live = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let copy = |name: &str| fs::copy(live.path().join(name), dir.path().join(name)).unwrap();
+    member(live.path());
+    copy("a3.db");
+
+    // Each log holds only a few of these values.
+    let store = open_with(Options { wal_bytes_max: 1 << 20, ..options(live.path()) });
+    for number in 0..50 {
+        call(&*store, write(&format!("large{number}"), 1, vec![0; 100_000]));
+    }
+    for name in ["identity", "file-mark", "a3.db-wal"] {
+        copy(name);
+    }
+
+    assert_eq!(find_problem(dir.path()).unwrap(), Some(DatabaseProblem::LogOfOtherRun));
+    assert_eq!(find_problem(live.path()).unwrap(), None);
 }
 
 #[test]
