@@ -22,7 +22,7 @@ use super::timeout::{Scope, default_timeout};
 use super::write_kind::WriteKind;
 use crate::http::problem::Problem;
 use crate::http::request::conditions::{WriteConditions, prefers_representation};
-use crate::http::request::deadline::attempt_deadline;
+use crate::http::request::deadline::client_deadline;
 use crate::http::request::shares::Requester;
 use crate::http::response::budget::ResponseMemory;
 use crate::http::response::wait::Wait;
@@ -54,17 +54,15 @@ impl WriteRequest<'_> {
         let client = Requester::from_extensions(&parts.extensions);
 
         let mut permit = admit(api, &client, self.scope(level), timeout).await?;
-        let client_deadline = attempt_deadline(&api.node, &parts.headers, permit.deadline.end())?;
+        permit.deadline.client_leaves_at =
+            client_deadline(&api.node, &parts.headers, permit.deadline.end())?;
 
         let mut write = self.into_write(&api.default_ttls, level, permit.deadline);
         // Only a plain write stops at the client's deadline. A conditional write is abandoned then,
         // but may still finish, because a retry can reuse its result.
-        match &mut write {
-            Write::Plain(put) => {
-                permit.deadline = permit.deadline.cut_at(client_deadline);
-                put.deadline = permit.deadline;
-            }
-            Write::Conditional(put) => put.deadline.client_leaves_at = Some(client_deadline),
+        if let Write::Plain(put) = &mut write {
+            permit.deadline = permit.deadline.cut_to_client();
+            put.deadline = permit.deadline;
         }
         let timeout = permit.timeout();
 

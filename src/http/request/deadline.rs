@@ -20,18 +20,18 @@ pub(in crate::http) static A3_TIME: HeaderName = HeaderName::from_static("a3-tim
 /// a client whose clock is ahead, because such a client's deadlines would expire too late.
 static A3_NOT_BEFORE: HeaderName = HeaderName::from_static("a3-not-before");
 
-/// Returns the earlier of the node's deadline and the client's `A3-Deadline`.
+/// Returns the client's `A3-Deadline`, if it has sent one, but no later time than `node_deadline`.
 ///
 /// # Errors
 /// Fails if a header is malformed, or the request arrived outside of its time window.
-pub(in crate::http) fn attempt_deadline(
+pub(in crate::http) fn client_deadline(
     node: &Node,
     headers: &HeaderMap,
     node_deadline: Instant,
-) -> Result<Instant, Problem> {
+) -> Result<Option<Instant>, Problem> {
     let not_before_ms = parse_time_header(headers, &A3_NOT_BEFORE)?.unwrap_or(0);
     let Some(deadline_ms) = parse_time_header(headers, &A3_DEADLINE)? else {
-        return Ok(node_deadline);
+        return Ok(None);
     };
 
     // Read the monotonic clock before the cluster's clock, so that a pause between the two reads
@@ -49,7 +49,7 @@ pub(in crate::http) fn attempt_deadline(
         return Err(Problem::new(Code::Mistimed, detail));
     }
 
-    Ok(now + Duration::from_millis(deadline_ms - now_ms).min(node_deadline - now))
+    Ok(Some(now + Duration::from_millis(deadline_ms - now_ms).min(node_deadline - now)))
 }
 
 fn parse_time_header(headers: &HeaderMap, name: &HeaderName) -> Result<Option<u64>, Problem> {

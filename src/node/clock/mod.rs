@@ -356,6 +356,12 @@ impl NodeClock {
         self.member_clocks(&mut self.state.lock()).skew_from_node_ms(node, wall_ms, now_ms)
     }
 
+    /// Returns how far the wall clock is certainly ahead of a majority of the members' clocks.
+    pub(crate) fn lead_ms(&self) -> u64 {
+        let wall_ms = self.wall_ms();
+        self.member_clocks(&mut self.state.lock()).lead_ms(wall_ms, self.monotonic_ms())
+    }
+
     fn offset_from_median_ms(&self) -> i64 {
         let wall_ms = self.wall_ms();
         self.median(&mut self.state.lock(), wall_ms).skew_ms(wall_ms)

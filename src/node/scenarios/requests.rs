@@ -50,14 +50,18 @@ pub(super) fn default_deadline(cluster: &Cluster, at: NodeNum) -> Deadline {
     Timeout { duration: timeout, patience: PATIENCE }.starting_at(Instant::now())
 }
 
-pub(super) async fn put(cluster: &Cluster, at: NodeNum, level: Level) -> Result<Receipt, Failure> {
-    let put = Put {
+/// Returns a write with the default timeout of the node `at`.
+pub(super) fn plain_put(cluster: &Cluster, at: NodeNum, level: Level) -> Put {
+    Put {
         key: cluster.key.clone(),
         content: NewContent::value("v"),
         level,
         deadline: default_deadline(cluster, at),
-    };
-    cluster.node(at).write(Write::Plain(put)).await
+    }
+}
+
+pub(super) async fn put(cluster: &Cluster, at: NodeNum, level: Level) -> Result<Receipt, Failure> {
+    cluster.node(at).write(Write::Plain(plain_put(cluster, at, level))).await
 }
 
 pub(super) async fn read(cluster: &Cluster, level: Level) -> ReadResult {

@@ -59,7 +59,7 @@ pub struct Deadline<T> {
     /// When the timeout expires, and patience begins.
     pub at: T,
     pub patience: Duration,
-    /// When the client stops waiting at the latest, if known. A conditional write goes on after that,
+    /// When the client stops waiting, if it has said so. A conditional write goes on after that,
     /// because a retry can reuse its result.
     pub client_leaves_at: Option<T>,
 }
@@ -88,7 +88,13 @@ impl<T: Copy + Ord + Add<Duration, Output = T> + Sub<Output = Duration>> Deadlin
 
     /// Shortens the deadline so that it ends by `limit`.
     pub fn cut_at(self, limit: T) -> Self {
-        Self::between(self.at.min(limit), self.end().min(limit))
+        let cut = Self::between(self.at.min(limit), self.end().min(limit));
+        Self { client_leaves_at: self.client_leaves_at, ..cut }
+    }
+
+    /// Shortens the deadline so that it ends by the time that the client leaves.
+    pub fn cut_to_client(self) -> Self {
+        self.client_leaves_at.map_or(self, |limit| self.cut_at(limit))
     }
 
     /// Returns a deadline that passes no earlier than either of the two.

@@ -79,6 +79,37 @@ def test_client_leaves_first(fault: str) -> None:
         check(not returned, f"no key has come back {returned or ''}")
 
 
+@pytest.mark.parametrize("copies", [2, 3])
+def test_retry_away_from_a_fast_clock(copies: int) -> None:
+    """Writes fail on a node that is cut off with a clock 3 s ahead. What their clients write next wins."""
+    with dev_cluster(f"--rf={copies}", binary=None) as cluster, ThreadPoolExecutor(len(KEYS)) as pool:
+        def put(node: str, key: str, value: str) -> bool:
+            headers = {"A3-Deadline": str(int(time.time() * 1000) + 1600)}
+            return bool(cluster.ask(node, "PUT", path_of(key), value, headers).ok)
+
+        def write_twice(key: str) -> bool:
+            has_failed = not put("n1", key, "first")
+            wait_until("the retry succeeds", lambda: put("n2", key, "first"), PATIENCE)
+            wait_until("the next write succeeds", lambda: put("n2", key, "second"), PATIENCE)
+            return has_failed
+
+        def final_value(key: str) -> bytes:
+            def read() -> Answer | None:
+                answer = cluster.ask("n2", "GET", path_of(key, consistency="all"))
+                return answer if answer.ok else None
+
+            return bytes(wait_until(f"all replicas of {key} answer", read, PATIENCE).body)
+
+        cluster.dev("clock", "n1", "+3s")
+        wait_until("a write reaches all nodes", lambda: cluster.ask("n1", "PUT", path_of("other", consistency="all"), "x").ok, PATIENCE)
+        cluster.dev("cut", "1", "2,3")
+        check(all(pool.map(write_twice, KEYS)), "every first attempt fails")
+        cluster.dev("heal")
+
+        lost = [key for key in KEYS if final_value(key) != b"second"]
+        check(not lost, f"no later write is lost {lost or ''}")
+
+
 HEADERS, RST_STREAM, SETTINGS, GOAWAY = 1, 3, 4, 7
 END_STREAM_AND_HEADERS = 5
 CANCEL = struct.pack(">I", 8)

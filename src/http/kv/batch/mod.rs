@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use a3_node::shared::deadline::Deadline;
 use a3_types::Level;
 use a3_types::text::json_bytes_max;
 use axum::extract::{Request, State};
@@ -28,7 +29,7 @@ use crate::http::kv::admission::admit;
 use crate::http::kv::recording::RecordedOperation;
 use crate::http::kv::timeout::Scope;
 use crate::http::problem::{Code, Problem};
-use crate::http::request::deadline::attempt_deadline;
+use crate::http::request::deadline::client_deadline;
 use crate::http::request::digest::check_digests;
 use crate::http::request::json::JsonFields;
 use crate::http::request::parameter::{LEVEL, TIMEOUT};
@@ -102,7 +103,8 @@ async fn batch(State(api): Api, request: Request) -> Result<Response, Problem> {
     let permit = admit(&api, &client, scope, params.timeout).await?;
 
     let values = parse_batch(&buffered.bytes)?;
-    let deadline = attempt_deadline(&api.node, &parts.headers, permit.deadline.at)?;
+    let client_leaves_at = client_deadline(&api.node, &parts.headers, permit.deadline.at)?;
+    let deadline = Deadline { client_leaves_at, ..permit.deadline.at.into() }.cut_to_client();
     let defaults = OperationDefaults {
         level: params.consistency,
         deadline,
@@ -123,7 +125,7 @@ async fn batch(State(api): Api, request: Request) -> Result<Response, Problem> {
         api.response_budget.try_grow(&client, &mut memory.lock(), json_bytes_max(value))
     };
     let recordings = RecordedOperation::begin_batch(&api, &operations);
-    let results = permit.run(api.node.batch(operations, deadline, reserve_memory)).await;
+    let results = permit.run(api.node.batch(operations, deadline.at, reserve_memory)).await;
     for (recording, result) in recordings.into_iter().zip(&results) {
         recording.end_in_batch(result);
     }

@@ -2,12 +2,12 @@
 
 use a3_node::kv::batch::BatchOperation;
 use a3_node::kv::request::{Edit, Get, NewContent, ReadPurpose};
+use a3_node::shared::deadline::Deadline;
 use a3_types::{Addition, Key, Level, PrefixRules, Ttl, Update};
 use axum::http::header::{IF_MATCH, IF_NONE_MATCH};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method};
 use bytes::Bytes;
 use serde_json::Value;
-use tokio::time::Instant;
 use utoipa::openapi::schema::SchemaType;
 use utoipa::openapi::{ObjectBuilder, Schema};
 
@@ -28,7 +28,7 @@ use crate::http::request::parameter::{
 #[derive(Debug)]
 pub(super) struct OperationDefaults<'a> {
     pub(super) level: Option<Level>,
-    pub(super) deadline: Instant,
+    pub(super) deadline: Deadline,
     /// Provides the size limits for values.
     pub(super) body_budget: &'a BodyBudget,
     /// The default TTL for each key prefix.
@@ -92,12 +92,8 @@ fn get(
     let key = fields.finish(key)??;
     let conditions = ReadConditions::from_headers(&headers)?;
 
-    let get = Get {
-        key: key.clone(),
-        level,
-        deadline: defaults.deadline.into(),
-        purpose: ReadPurpose::Value,
-    };
+    let get =
+        Get { key: key.clone(), level, deadline: defaults.deadline, purpose: ReadPurpose::Value };
     Ok(ParsedOperation {
         key,
         verb: Verb::Get(Box::new(conditions)),
@@ -211,7 +207,7 @@ fn parse_write(
     let (edit, has_ttl) = edit(&key)?;
     let verb = Verb::Write(WriteKind::from_edit(&edit));
     let request = WriteRequest { key: key.clone(), conditions, method, edit, has_ttl };
-    let write = request.into_write(defaults.ttls, level, defaults.deadline.into());
+    let write = request.into_write(defaults.ttls, level, defaults.deadline);
     Ok(ParsedOperation { key, verb, operation: BatchOperation::Write(write) })
 }
 
@@ -379,7 +375,7 @@ mod tests {
             value,
             &OperationDefaults {
                 level,
-                deadline: Instant::now(),
+                deadline: tokio::time::Instant::now().into(),
                 body_budget: &bodies,
                 ttls: &PrefixRules::default(),
             },

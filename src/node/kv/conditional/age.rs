@@ -14,25 +14,30 @@ use tokio::time::Instant;
 use super::ConditionalWrites;
 use crate::shared::deadline::Deadline;
 
+/// A client that sends no deadline is assumed to wait at least this long.
+const DELAY_MIN: Duration = Duration::from_millis(50);
+
 /// The times that a proposer knows about an operation.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Timing {
     /// The hybrid time of the operation's coordinator, at a moment when the client still waited.
     pub(crate) sent_at: Hlc,
+    /// Whether the proposal took so long to arrive that an impatient client may have left by then.
+    pub(crate) was_delayed: bool,
     pub(crate) deadline: Deadline,
 }
 
 impl Timing {
     /// Whether the client may have left by `now`, even if no cancellation has arrived.
     pub(super) fn is_late(self, now: Instant) -> bool {
-        now >= self.deadline.at || self.deadline.has_client_left(now)
+        self.was_delayed || now >= self.deadline.at || self.deadline.has_client_left(now)
     }
 }
 
 impl ConditionalWrites {
     /// Returns the timing of an operation that this node both coordinates and proposes.
     pub(crate) fn local_timing(&self, deadline: Deadline) -> Timing {
-        Timing { sent_at: self.parts.clock.now(), deadline }
+        Timing { sent_at: self.parts.clock.now(), was_delayed: false, deadline }
     }
 
     /// Returns the timing of an operation that another node has forwarded.
@@ -46,8 +51,8 @@ impl ConditionalWrites {
         timeout: ProposalTimeout,
     ) -> Result<Timing, PeerError> {
         let clock = &self.parts.clock;
-        let sent_at = from.hlc.max(Hlc::from_ms(from.wall_ms));
-        let age = Duration::from_millis(clock.conservative_now_ms().saturating_sub(sent_at.ms()));
+        let sent_ms = from.hlc.ms().max(from.wall_ms);
+        let age = Duration::from_millis(clock.conservative_now_ms().saturating_sub(sent_ms));
         if age > self.parts.options.results_kept / 2 {
             return Err(PeerError::Refused("the proposal has expired".into()));
         }
@@ -61,7 +66,7 @@ impl ConditionalWrites {
         let now = Instant::now();
         let client_leaves_at = remaining_wait(timeout, transit).map(|wait| now + wait);
         let deadline = Deadline { client_leaves_at, ..Timeout::from(timeout).starting_at(now) };
-        Ok(Timing { sent_at, deadline })
+        Ok(Timing { sent_at: from.hlc, was_delayed: transit >= DELAY_MIN, deadline })
     }
 }
 

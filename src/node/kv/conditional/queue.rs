@@ -333,7 +333,7 @@ mod tests {
         let op = OpId(uuid::Uuid::nil());
         let proposal = Proposal { key: key(), condition, edit, op, idempotency: None };
         let deadline = (Instant::now() + Duration::from_secs(1)).into();
-        queue.enqueue(proposal, Timing { sent_at: Hlc::ZERO, deadline })
+        queue.enqueue(proposal, Timing { sent_at: Hlc::ZERO, was_delayed: false, deadline })
     }
 
     fn next_batch(queue: &ProposalQueue) -> Option<ProposalBatch> {

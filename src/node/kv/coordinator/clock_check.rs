@@ -119,7 +119,7 @@ impl Coordinator {
 
     /// Simulates a write in which only some nodes participate. Returns the error for each home
     /// replica if the write would fail, and `None` if it could succeed.
-    fn predict_failure(
+    pub(super) fn predict_failure(
         &self,
         placement: &Arc<Placement>,
         level: Level,
@@ -141,7 +141,7 @@ fn member_numbers(ring: &Ring) -> impl Iterator<Item = NodeNum> + '_ {
     ring.topology().members.iter().map(|member| member.node)
 }
 
-fn timeout_failure(
+pub(super) fn timeout_failure(
     placement: &Placement,
     level: Level,
     agrees: impl Fn(NodeNum) -> bool,

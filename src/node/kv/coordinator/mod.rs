@@ -12,6 +12,7 @@
 mod active_write;
 mod broadcast;
 mod clock_check;
+mod fast_clock;
 mod import;
 mod in_flight;
 mod late_replies;

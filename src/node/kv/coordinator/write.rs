@@ -71,6 +71,9 @@ impl Coordinator {
             .new_version(&ring, prior.newest_version.hlc, deadline)
             .await
             .map_err(not_applied)?;
+        if self.must_announce_clock(&put) {
+            Box::pin(self.announce_clock(&ring, &put)).await.map_err(Failure::not_applied)?;
+        }
 
         // 2. Find the replicas on the ring, and build the record.
         let placement = ring.placement(ring.token(&put.key).slot());

@@ -124,6 +124,12 @@ impl ForwardingMachine {
         }
     }
 
+    /// Returns the verdict if no more attempts are made.
+    pub fn give_up(&self) -> Verdict {
+        let required = self.quorum_size;
+        self.conclude(Verdict::Unavailable { required, acked: Vec::new(), failed: Vec::new() })
+    }
+
     fn may_survive_a_loss(&self) -> bool {
         self.may_retry && self.lost_attempt.is_none()
     }
