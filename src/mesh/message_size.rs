@@ -30,7 +30,7 @@ const IDEMPOTENCY_RECORD_BYTES: usize = 96;
 /// Size of a request's tracing context, excluding the request ID and the `traceparent` string.
 const TRACE_BYTES: usize = 12;
 /// Size of a proposal without its key, content and entity tags.
-const PROPOSAL_BYTES: usize = 296;
+const PROPOSAL_BYTES: usize = 328;
 /// Size of one version in an `If-Match` or `If-None-Match` condition.
 const VERSION_BYTES: usize = 24;
 /// Size of the fixed part of a repair, scan or watch call, with ample space for one key.
@@ -221,7 +221,7 @@ mod tests {
             let size = proposal_size(&proposal, trace.as_deref());
             let request = PeerRequest::Propose {
                 proposal: Box::new(proposal),
-                timeout: a3_types::ProposalTimeout { timeout_ms: u32::MAX, patience_ms: u32::MAX, client_wait_ms: Some(u32::MAX) },
+                timeout: a3_types::ProposalTimeout { timeout_ms: u32::MAX, patience_ms: u32::MAX, client_wait_ms: Some(u32::MAX), sent: Some(a3_types::SendTime { hlc: a3_types::Hlc(u64::MAX), wall_ms: u64::MAX }) },
                 trace,
                 wants_steps: true,
                 followers: Vec::new(),

@@ -41,7 +41,7 @@ pub use messages::peer::{
     LeafComparison, LeafDifference, NodeInfo, NodeState, PairConvergence, PeerReply, PeerRequest,
     SlotEntry, SyncStatus,
 };
-pub use messages::proposal::{Proposal, ProposalTimeout, Verdict};
+pub use messages::proposal::{Proposal, ProposalTimeout, SendTime, Verdict};
 pub use messages::purge::{
     DropRequest, DropResult, Floor, PurgeReply, PurgeStatus, PurgeStep, SealResult, SlotFloor,
     SlotSurvey,

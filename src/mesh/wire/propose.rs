@@ -4,8 +4,8 @@ use a3_ports::{PeerError, PeerReply, PeerRequest};
 use a3_types::limits::{CONDITION_TAGS_MAX, MEMBERS_MAX, PROPOSAL_TIMEOUT_MS_MAX};
 use a3_types::{
     Addition, Condition, Content, Edit, EntityTags, IdempotentResult, MergePatch, NewContent,
-    NodeNum, Proposal, ProposalTimeout, Refusal, ReplyError, TraceStep, TraceStepKind, Ttl, Update,
-    UpdateError, Verdict,
+    NodeNum, Proposal, ProposalTimeout, Refusal, ReplyError, SendTime, TraceStep, TraceStepKind,
+    Ttl, Update, UpdateError, Verdict,
 };
 
 use super::proto::propose_reply::shortfall::Cause;
@@ -36,7 +36,7 @@ impl CallMessage for proto::ProposeRequest {
             }
         };
 
-        let ProposalTimeout { timeout_ms, patience_ms, client_wait_ms } = timeout;
+        let ProposalTimeout { timeout_ms, patience_ms, client_wait_ms, sent } = timeout;
         Ok(Self {
             header: None,
             key: key.into_wire(),
@@ -47,6 +47,7 @@ impl CallMessage for proto::ProposeRequest {
             timeout_ms: timeout_ms.into(),
             patience_ms,
             client_wait_ms,
+            sent: sent.into_wire(),
             ttl_ms: ttl.map_or(0, Ttl::ms),
             trace: trace.as_deref().map(replica::write_trace),
             wants_steps,
@@ -63,6 +64,7 @@ impl CallMessage for proto::ProposeRequest {
             timeout_ms: self.timeout_ms as u32,
             patience_ms: self.patience_ms,
             client_wait_ms: self.client_wait_ms,
+            sent: read("sent", self.sent)?,
         };
 
         let condition: Option<Condition> = read("condition", self.condition)?;
@@ -130,6 +132,7 @@ fn read_edit(
     })
 }
 
+message!(propose_request::SendTime { hlc, wall_ms } = SendTime);
 message!(propose_request::Addition { amount, min, max } = Addition);
 
 impl WireValue<propose_request::Update> for Update {

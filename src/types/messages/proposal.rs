@@ -8,7 +8,7 @@ use crate::condition::Condition;
 use crate::id::{NodeNum, OpId};
 use crate::key::Key;
 use crate::record::Record;
-use crate::version::Version;
+use crate::version::{Hlc, Version};
 use crate::write::Edit;
 use crate::write::update::UpdateError;
 
@@ -40,6 +40,15 @@ pub struct ProposalTimeout {
     pub patience_ms: u32,
     /// How long the client still waits at most, if known.
     pub client_wait_ms: Option<u32>,
+    /// When these times began. A follower has none, and nodes of release 0.12.0 send none.
+    pub sent: Option<SendTime>,
+}
+
+/// The readings of a node's two clocks when it sent something.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SendTime {
+    pub hlc: Hlc,
+    pub wall_ms: u64,
 }
 
 /// The result of a proposal.

@@ -15,6 +15,8 @@ from dev_cluster import dev_cluster
 KEYS = [f"key-{number}" for number in range(36)]
 CREATE = {"If-None-Match": "*"}
 PATIENCE = 60
+# `a3 dev cut` closes the connections, so requests fail at once. This delay acts like dropped packets.
+SILENT_CUT = "5s"
 
 
 def create_alone(node: Node, key: str, value: str) -> bool:
@@ -63,7 +65,7 @@ def test_client_leaves_first(fault: str) -> None:
             return all(cluster.ask(node, "GET", "/cluster/health").json()["status"] == "healthy" for node in ("n1", "n2", "n3"))
 
         wait_until("the cluster is healthy", is_healthy, PATIENCE)
-        cluster.dev(*{"freeze": ["freeze", "n3"], "pause": ["pause", "n3"], "cut": ["cut", "3", "1,2"]}[fault])
+        cluster.dev(*{"freeze": ["freeze", "n3"], "pause": ["pause", "n3"], "cut": ["slow", "n3", SILENT_CUT]}[fault])
         deadline = time.time() + 0.5
         creates = [pool.submit(create, key, deadline) for key in KEYS]
         wait_until("the deadline has passed", lambda: time.time() > deadline, PATIENCE)
@@ -102,7 +104,7 @@ def test_retry_away_from_a_fast_clock(copies: int) -> None:
 
         cluster.dev("clock", "n1", "+3s")
         wait_until("a write reaches all nodes", lambda: cluster.ask("n1", "PUT", path_of("other", consistency="all"), "x").ok, PATIENCE)
-        cluster.dev("cut", "1", "2,3")
+        cluster.dev("slow", "n1", SILENT_CUT)
         check(all(pool.map(write_twice, KEYS)), "every first attempt fails")
         cluster.dev("heal")
 

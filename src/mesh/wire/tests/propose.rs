@@ -124,11 +124,16 @@ fn step() -> impl Strategy<Value = TraceStep> {
 
 pub(super) fn exchange() -> impl Strategy<Value = (PeerRequest, PeerReply)> {
     let steps = prop::collection::vec(step(), 0..3);
-    let timeout = (0..=PROPOSAL_TIMEOUT_MS_MAX as u32, 0..=4_000_u32, any::<Option<u32>>())
-        .prop_map(|(timeout_ms, patience_ms, client_wait_ms)| a3_types::ProposalTimeout {
-            timeout_ms,
-            patience_ms,
-            client_wait_ms,
+    let sent = any::<(u64, u64)>()
+        .prop_map(|(hlc, wall_ms)| a3_types::SendTime { hlc: Hlc(hlc), wall_ms });
+    let timeout = (
+        0..=PROPOSAL_TIMEOUT_MS_MAX as u32,
+        0..=4_000_u32,
+        any::<Option<u32>>(),
+        prop::option::of(sent),
+    )
+        .prop_map(|(timeout_ms, patience_ms, client_wait_ms, sent)| {
+            a3_types::ProposalTimeout { timeout_ms, patience_ms, client_wait_ms, sent }
         });
     (proposal(), timeout, trace(), verdict(), steps).prop_map(
         |(proposal, timeout, trace, verdict, steps)| {
@@ -161,6 +166,7 @@ fn valid() -> proto::ProposeRequest {
         timeout_ms: PROPOSAL_TIMEOUT_MS_MAX,
         patience_ms: 0,
         client_wait_ms: None,
+        sent: None,
         ttl_ms: TTL_MS_MAX,
         trace: None,
         wants_steps: false,

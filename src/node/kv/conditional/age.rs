@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use a3_ports::{Header, PeerError};
 use a3_protocol::peers::patience::{SILENCE_MIN, Timeout};
-use a3_types::{Hlc, ProposalTimeout};
+use a3_types::{Hlc, ProposalTimeout, SendTime};
 use tokio::time::Instant;
 
 use super::ConditionalWrites;
@@ -51,7 +51,8 @@ impl ConditionalWrites {
         timeout: ProposalTimeout,
     ) -> Result<Timing, PeerError> {
         let clock = &self.parts.clock;
-        let sent_ms = from.hlc.ms().max(from.wall_ms);
+        let sent = timeout.sent.unwrap_or(SendTime { hlc: from.hlc, wall_ms: from.wall_ms });
+        let sent_ms = sent.hlc.ms().max(sent.wall_ms);
         let age = Duration::from_millis(clock.conservative_now_ms().saturating_sub(sent_ms));
         if age > self.parts.options.results_kept / 2 {
             return Err(PeerError::Refused("the proposal has expired".into()));
@@ -61,12 +62,12 @@ impl ConditionalWrites {
         // short for that, so compare it on the sender's wall clock.
         let lead_ms = clock.offset_from_node_ms(from.node).unwrap_or(0);
         let sender_now_ms = clock.wall_ms().saturating_add_signed(lead_ms.saturating_neg());
-        let transit = Duration::from_millis(sender_now_ms.saturating_sub(from.wall_ms));
+        let transit = Duration::from_millis(sender_now_ms.saturating_sub(sent.wall_ms));
 
         let now = Instant::now();
         let client_leaves_at = remaining_wait(timeout, transit).map(|wait| now + wait);
         let deadline = Deadline { client_leaves_at, ..Timeout::from(timeout).starting_at(now) };
-        Ok(Timing { sent_at: from.hlc, was_delayed: transit >= DELAY_MIN, deadline })
+        Ok(Timing { sent_at: sent.hlc, was_delayed: transit >= DELAY_MIN, deadline })
     }
 }
 

@@ -15,7 +15,7 @@ use a3_protocol::topology::ring::Ring;
 use a3_types::{Level, NodeNum, OpId, Proposal, ReplyError, Verdict};
 
 use super::age::Timing;
-use super::forward::{may_retry, proposer_timeout};
+use super::forward::may_retry;
 use super::propose::{quorum_size, unknown_verdict};
 use super::{ConditionalWrites, client_result, without_large_value};
 use crate::kv::request::{ConditionalPut, Failure, Receipt};
@@ -101,7 +101,7 @@ impl ConditionalWrites {
         self.metrics.forwarded_proposals.increment(proposals.len() as u64);
         let request = PeerRequest::Propose {
             proposal: Box::new(first.clone()),
-            timeout: proposer_timeout(deadline),
+            timeout: self.proposer_timeout(deadline),
             trace: trace::current_trace(),
             wants_steps: false,
             followers: followers.to_vec(),

@@ -375,8 +375,12 @@ async fn time_in_transit_counts_toward_the_wait_of_the_client() {
     let world = world(3);
     let remaining_ms = |age_ms: u64| {
         let from = header_of_n2(NOW_MS - age_ms, NOW_MS - age_ms);
-        let timeout =
-            ProposalTimeout { timeout_ms: 10_000, patience_ms: 0, client_wait_ms: Some(300) };
+        let timeout = ProposalTimeout {
+            timeout_ms: 10_000,
+            patience_ms: 0,
+            client_wait_ms: Some(300),
+            sent: None,
+        };
         let timing = world.nodes[0].1.forwarded_timing(&from, timeout).unwrap();
         (timing.deadline.client_leaves_at.unwrap() - Instant::now()).as_millis()
     };
@@ -389,7 +393,8 @@ async fn proposal_with_only_patience_left_is_not_late_at_once() {
     let world = world(3);
     let is_late = |age_ms: u64| {
         let from = header_of_n2(NOW_MS - age_ms, NOW_MS - age_ms);
-        let timeout = ProposalTimeout { timeout_ms: 0, patience_ms: 3_000, client_wait_ms: None };
+        let timeout =
+            ProposalTimeout { timeout_ms: 0, patience_ms: 3_000, ..ProposalTimeout::default() };
         let timing = world.nodes[0].1.forwarded_timing(&from, timeout).unwrap();
         timing.deadline.has_client_left(Instant::now())
     };
