@@ -2,6 +2,8 @@
 //!
 //! Once a revocation has succeeded, the token must be rejected by every node that stored the
 //! revocation or starts later. After recovery, all members must agree on which tokens are revoked.
+//!
+//! The exception to the first rule is a node whose disk was rolled back in a two-member cluster.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};

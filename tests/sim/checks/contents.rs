@@ -1,5 +1,7 @@
 //! Checks that versions and values are consistent: a version always identifies the same value, a
 //! write is only restamped when necessary, and a write reported as not applied is never stored.
+//!
+//! A failed conditional write may nevertheless remain in the registers of a minority.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,6 +1,9 @@
 //! Compares the results that clients received with the disks.
 //!
 //! Once a disk has been wiped, each acknowledged write is allowed to have one fewer copy.
+//!
+//! A receipt must list enough distinct disks for its level, and those must hold the write through
+//! every crash. Hashes must match the rows, and no register may retain a superseded value.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

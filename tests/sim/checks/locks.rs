@@ -4,6 +4,9 @@
 //!
 //! Times are virtual times. A `ttl` starts at some moment between the request and its response, so
 //! the documentation tells clients to count from the request.
+//!
+//! A lock must be free within 3 s of the end of its `ttl`, and writes must be accepted again within
+//! 5 s of the last clock correction.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -16,6 +16,9 @@
 //! - [`watch`]: watches report every write.
 //!
 //! Reads at `one` are not checked, because they guarantee nothing.
+//!
+//! The checks treat a purged tombstone as still present, so a resurrected value shows up as a stale
+//! version.
 
 mod contents;
 pub(crate) mod counters;

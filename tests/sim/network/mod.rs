@@ -7,6 +7,12 @@
 //! and checked just as on the real mesh.
 //!
 //! Messages are reordered more freely than they can be on the mesh's two streams.
+//!
+//! The nodes rely on a rejection being final, which holds on the mesh because it sends each request
+//! only once. In runs with purges, duplicates arrive up to a minute late, although the store only
+//! promises to tolerate `GC_GRACE`, at most 15 s there. However, `operator` runs have no late
+//! duplicates of hints: a node that takes over a slot during a recovery has no purge floor for it
+//! yet, so a late hint could resurrect a deleted value.
 
 pub(crate) mod peers;
 pub(crate) mod script;
