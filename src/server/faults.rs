@@ -4,6 +4,10 @@
 //! The network wrapper intercepts each outgoing request and its reply. Every node in the cluster
 //! has such a wrapper, so both directions of a link are covered.
 //!
+//! `a3 dev` writes the complete fault state to each node's stdin as a line of JSON, without
+//! blocking on paused nodes. A node reads the first line before it starts, so faults survive a
+//! restart.
+//!
 //! Invariants:
 //! - A node that was not started by `a3 dev` uses the real network and clock directly.
 //! - Each request gets exactly one result. A lost message causes a timeout at the deadline, or

@@ -4,6 +4,8 @@
 //! arrival. They run on the blocking threads of a runtime that this thread owns. See
 //! docs/internals/09-storage.md.
 //!
+//! Point reads keep their own threads, which serve many requests from one snapshot.
+//!
 //! Invariants:
 //! - A read opens its snapshot only after it is submitted, so it sees every write that had been
 //!   acknowledged by then.

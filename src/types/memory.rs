@@ -2,6 +2,20 @@
 //!
 //! The remainder is left for the binary, SQLite, the allocator and short-lived copies. An empty
 //! pool always accepts one value, however large, so that no value is locked out forever.
+//!
+//! A value is *large* above 64 KiB, and *huge* above 1 MiB. These budgets are not described in the
+//! modules that use them:
+//!
+//! - Large values that are being written to their replicas use part of the budget for request
+//!   bodies. Further ones wait for up to 30 s, and then get 503.
+//! - Requests that await a peer's reply have one budget per peer. When it is full, new requests
+//!   fail as overloaded, and the coordinator stops waiting for the last replicas of its oldest
+//!   writes.
+//! - Repair gets half of the budget for reads. After waiting ten seconds, it may exceed that
+//!   budget, and its own by one value.
+//!
+//! Huge values are copied as little as possible: scans omit them, and their conditional writes are
+//! not forwarded. A proposer does not send a large value back with a failed condition.
 
 const KIB: usize = 1024;
 const MIB: usize = 1024 * KIB;

@@ -8,6 +8,9 @@
 //! overshoot the limit by more than the whole headroom. That must not block small requests, so when
 //! we decide whether to grant an ordinary share, we count neither the overshoot nor the requesting
 //! client's bulk shares.
+//!
+//! The headroom is an eighth of the limit, for clients that hold less than 1/32 of it. For bodies
+//! and responses, it is at least 6 MiB if memory allows.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;

@@ -1,6 +1,9 @@
 //! Backpressure: when replicas reject an operation for lack of memory, its coordinator pauses and
 //! then retries it. Reads, plain writes and conditional writes share a few permits for these
 //! retries.
+//!
+//! A plain write is retried with the same version, and a conditional write only if it was not
+//! applied.
 
 use std::time::Duration;
 

@@ -1,4 +1,14 @@
 //! Divides the memory budget for watches between its uses, and shares it fairly between clients.
+//!
+//! When its share is full, the change log drops its oldest changes, a watch waits for a reader, and
+//! the shared feed sends slow watches back to readers of their own. Without memory for reported
+//! versions, changes may arrive twice or out of order. Without memory for waiting requests, those
+//! are rejected, and long polls reread instead.
+//!
+//! The feed's reader and one other always run, even beyond their share. When memory is short, a
+//! watch loses its reader if its client has consumed nothing for 300 ms or has kept it waiting for
+//! 3 s, and closes if it gets no new one within 3 s. One client may hold three quarters of the
+//! readers, separately for new and resumed watches, because many programs may share an address.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};

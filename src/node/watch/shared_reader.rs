@@ -1,6 +1,9 @@
 //! A single reader of all keys, whose feed is shared by the node's watches. It makes the load on
 //! the members independent of the number of watches.
 //!
+//! The feed receives every write in the cluster, so with more than 16 members, it starts only when
+//! watches reach half of the per-client reader limit.
+//!
 //! Invariant: it runs only while watches need it, and never waits for a client.
 
 use std::sync::Arc;

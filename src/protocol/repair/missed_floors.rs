@@ -10,6 +10,8 @@
 //! seal is below a floor must have missed it. That replica rejects requests for the slot, copies
 //! the slot from a replica that has the floor, and only then stores the floor.
 //!
+//! Until it has the floor, the replica also stops expiring values.
+//!
 //! Invariants:
 //! - A replica that has a floor also has the records that it covers. Older releases violate this,
 //!   so the rule applies only once the cluster's feature level is high enough.

@@ -36,6 +36,12 @@
 //! and floors left behind are safe, because they merely reject more than necessary. The epoch must
 //! stay the same throughout, and no topology change may be pending, because rows must not disappear
 //! while a new replica is copying them.
+//!
+//! A register without a record is purged at the same age as a tombstone, measured from its last
+//! promise. If it holds an accepted state, that promise must also be ten minutes older than the
+//! cutoff. Otherwise another replica might still hold an overruled state, from which a retry could
+//! get a result that was never chosen. Below the floor, an expired result is trusted only if the
+//! key cannot have been purged since.
 
 use std::collections::BTreeMap;
 

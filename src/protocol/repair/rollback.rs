@@ -12,6 +12,10 @@
 //! marks are stored separately and never echoed: a node may have issued one since its last start,
 //! so comparing it with the node's mark at startup would falsely indicate a rollback.
 //!
+//! A predecessor's database that is put back after a rebuild also counts as a rollback. The clock
+//! reservation could not serve as the mark, because it runs ahead, drops on a clean shutdown and
+//! follows wrong clocks.
+//!
 //! Invariants:
 //! - A mark is on disk before it is sent.
 //! - A node sends its mark to a member only after checking the mark that this member remembers.

@@ -5,6 +5,14 @@
 //! members that respond. Each slot stays on its surviving replicas, and is copied from
 //! them until it is fully replicated again.
 //!
+//! A replica is *whole* if it is reachable and has everything that it acknowledged. A slot
+//! continues with the first of these that exists, and its other replicas start empty:
+//!
+//! - enough whole replicas to have every strict write;
+//! - fewer whole replicas, plus one that was gaining the slot, up to two in total;
+//! - up to N members that have any part of the slot, complete copies first;
+//! - no data, since rows from earlier epochs may belong to deleted keys.
+//!
 //! Invariants:
 //! - A recovery uses the wall clock in milliseconds as its epoch. Ordinary topology changes never
 //!   reach such a high epoch, so lost members are fenced off if they return. If both sides of a

@@ -1,4 +1,7 @@
 //! Watch cursors, which let a client resume a watch on any member.
+//!
+//! Each position includes a random ID that changes at every restart, since a counter would repeat
+//! after a disk rollback.
 
 use a3_types::{Epoch, LogPosition, NodeNum};
 use bytes::Buf;

@@ -5,6 +5,9 @@
 //! a range. The price is an index in memory, which is rebuilt at startup. Once the index is full,
 //! further results go to the sorted `results` table, so none is forgotten.
 //!
+//! The index takes 32 bytes per result, up to 64 MiB or a sixteenth of the spare memory. Startup
+//! loads all of it, even if the memory limit has been lowered since the results were written.
+//!
 //! Invariants:
 //! - The index changes only after a commit.
 //! - A row's position encodes when it may be deleted, which is never before its result expires.

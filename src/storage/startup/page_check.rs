@@ -5,6 +5,9 @@
 //! this release writes, and verifies the checksums of the singleton values. If the file is small
 //! enough, SQLite also checks all pages (`integrity_check`).
 //!
+//! `quick_check` would be three times faster, but it misses rows that are out of order, which one
+//! flipped bit in a key can cause.
+//!
 //! Caveats:
 //! - Rows are verified whenever they are read, and not here. A row with a damaged *key* is found
 //!   here only if it is out of order; for the others, see `tables::slot_walk`.

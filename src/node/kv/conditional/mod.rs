@@ -6,6 +6,12 @@
 //! Correctness does not depend on this: any node may propose, and two proposers preempt each
 //! other until one backs off (`propose`).
 //!
+//! The proposer gives up shortly before the deadline, so that the client learns the outcome before
+//! timing out. A forwarded request carries its patience, because it is the proposer that must judge
+//! whether the replicas are silent. Proposals older than five minutes are rejected, so that they
+//! cannot outlive their results. They have their own limit on the batched stream, because they
+//! could otherwise block the prepares that they are waiting for.
+//!
 //! Invariants:
 //! - If a forwarded request receives no reply, its outcome is *unknown*. It is sent to a second
 //!   proposer only if it has an `Idempotency-Key`, which makes that as safe as a client retry.

@@ -7,6 +7,9 @@
 //!
 //! These observations are kept in memory only, so after a restart the affected tombstones have to
 //! wait for another `GC_GRACE`.
+//!
+//! This method needs feature level 1, because older members date imported tombstones by their wall
+//! clock.
 
 use std::time::Duration;
 

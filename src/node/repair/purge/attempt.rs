@@ -2,6 +2,11 @@
 //!
 //! The attempt starts with every slot that is due for a purge. Each step removes the slots for
 //! which it fails, so only slots that pass all steps get a new floor.
+//!
+//! A replica that settles a register waits for its own promise, not just for any majority, so that
+//! a later ballot cannot find the old state there. An accepted tombstone that was already purged is
+//! not settled, because writing it would always fail and block the purge. A damaged register blocks
+//! the purge of its slot.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

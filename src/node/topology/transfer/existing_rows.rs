@@ -24,7 +24,10 @@
 //! instance, agree on the records below it. Any majority of the others holds every acknowledged
 //! row, so a covered row that the sources lack was either purged or never reached a quorum.
 //! Dropping is sufficient because the floor that replaced a tombstone also covers the key's older
-//! values, and every home replica has that floor. See docs/internals/recovery.md for the details.
+//! values, and every home replica has that floor. It covers them because a plain write was stamped
+//! before the tombstone, an expired value was written before its expiry, and a conditional write
+//! was stamped before the previous floor was complete. A floor that only some sources have was
+//! never complete, so nothing was purged under it.
 //!
 //! If a member catches up on a slot that it already owned, the rows are *its own*: it acknowledged
 //! them and took part in every floor. They are never dropped, not even to be fetched again, because

@@ -3,6 +3,9 @@
 //! Suppose that n3 is cut off, and n1 and n2 both propose. n1 votes for its own ballot, and n2
 //! rejects it. Only n3 could break the tie, so n1 would wait for it until the deadline. A higher
 //! ballot can succeed without n3. Abandoning a round is as safe as losing its remaining replies.
+//!
+//! An accept round is not abandoned if one of its writes has no idempotency key. Between sites, a
+//! proposer that abandons a round pauses for 1.5 round trips, so that its rival can finish.
 
 use a3_types::NodeNum;
 

@@ -6,6 +6,9 @@
 //! corrupt a database that has changed since.
 //!
 //! The format is described at <https://sqlite.org/fileformat2.html#walformat>.
+//!
+//! The link also exposes older files that were copied next to a newer log, since a clean shutdown
+//! leaves no link.
 
 use std::collections::BTreeMap;
 use std::fs::File;

@@ -8,6 +8,8 @@
 //!    restarted now, it examines the files again, and the old instance resumes if they are intact.
 //! 3. The admission is recorded in the identity file, and the process restarts.
 //! 4. The database is set aside, and the successor's identity replaces the old one.
+//!
+//! The scratch database cannot store a topology, so the successor makes no promises there.
 
 use std::fs;
 use std::io;

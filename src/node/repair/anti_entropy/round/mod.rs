@@ -4,6 +4,11 @@
 //! then syncs those leaves: the two nodes compare the versions in them, and each sends the records
 //! that the other lacks (`sync_leaf_batch`). For example, if n1 has a newer `a` and n2 a newer `b`,
 //! one round repairs both keys, whichever node started it.
+//!
+//! Nodes that repair the same peer start at different slots and redo comparisons older than two
+//! seconds, so they share the work instead of duplicating it. If the differing records do not fit
+//! in one reply, the round resumes at the last leaf received and shortens its next version list to
+//! match, so that large records do not make it list the same leaves repeatedly.
 
 mod copy;
 
