@@ -7,6 +7,17 @@
 //! By then, n3 may have delivered the first hint and deleted it. One timestamp per slot therefore
 //! stands for all delivered hints: the highest, called the *handoff floor*. It also covers the
 //! slot's other keys, so a few writes are restamped without a conflict.
+//!
+//! A single floor for all slots would make such restamps common during an outage, and watches would
+//! report each of those writes twice. Asking the fallback first, as a read does, cannot replace the
+//! floor, because a write often learns that it needs a fallback only after a home replica has
+//! replied. A fallback whose floor is too far ahead to restamp above it counts as failed, so that a
+//! suspected home replica can take its place.
+//!
+//! The floors are kept in memory. The disk has only the clock reservation, which is at least as
+//! high as all of them, so earlier releases can still open the database. After a restart, every
+//! floor starts at that reservation, which is safe because a higher floor only causes more
+//! restamps.
 
 use a3_types::{Hlc, ReplicaReply, Slot, Version};
 

@@ -11,6 +11,15 @@
 //! `SIM_SEEDS=start..end` selects a half-open range of seeds, and `SIM_ONLY` narrows it to one kind
 //! of run. `SIM_LINES` sets how many events are printed for a failure, or for a single seed that
 //! passes.
+//!
+//! These bugs would take too many seeds to find, so unit tests cover them:
+//!
+//! - Queued operations use the result of an outdated ballot.
+//! - A result for retries leaves the register when only one replica has stored it.
+//! - A linearizable write ignores the versions stored on a majority.
+//! - The median clock uses a delayed reply.
+//! - A node keeps its promises or its instance ID after a disk rollback.
+//! - A purge drops a promise above the floor, or a new instance copies slots without their floors.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
 mod availability;

@@ -3,6 +3,11 @@
 //! The stream carries everything that the console shows, so a page needs only one connection. The
 //! snapshots double as a heartbeat. The number of streams is limited, and they are closed when the
 //! node stops.
+//!
+//! The console closes the stream while its tab is hidden, because browsers allow only six HTTP/1.1
+//! connections per host. Gossip can take 15 s to spread metrics, so the node polls the members
+//! every 2 s while a stream is open. Convergence costs one request per pair of nodes, so the
+//! console checks it only while that view is open.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,8 @@
 //! Formats and parses ETags. An ETag is simply a version in quotes.
+//!
+//! A compressing proxy turns `"V"` into `W/"V"` (nginx, `HAProxy`, Varnish, Cloudflare),
+//! `"V-gzip"`, `"V-br"` or `"V-zstd"` (Apache, Caddy), or `"V--gzip"` (Jetty). Envoy removes the
+//! ETag, or weakens it with `weaken_etag_on_compress`.
 
 use std::fmt::Write;
 

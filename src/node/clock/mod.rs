@@ -6,6 +6,24 @@
 //! reserves all timestamps up to 12:00:02 and issues them from memory. After a crash it continues
 //! above 12:00:02, whatever its wall clock shows.
 //!
+//! After starting or resuming, a node issues no timestamps until it has learned another member's
+//! clock. Timestamps that are ahead no longer indicate a date, so the node remembers what its
+//! hybrid clock showed in each second, and translates the dates in conditions with this history.
+//!
+//! These alternatives were rejected:
+//!
+//! - Expiring by the median of the *known* clocks. With two of five members down, two wrong clocks
+//!   would release a lock early.
+//! - Letting each replica veto an expiry by its own clock. A condition could build on an expiry
+//!   without a tombstone, and with two copies, one slow clock would leave a value half expired.
+//! - Counting a `ttl` from the hybrid or the fastest clock. A clock that is a year ahead would
+//!   create a lock that lasts a year.
+//! - Letting an unconfirmed node continue from its last timestamp. After a long downtime, an older
+//!   write could supersede an acknowledged one. If it rejected all writes instead, the last
+//!   surviving node could not accept any at `one`.
+//! - Running one cluster clock on monotonic time. It would tolerate a majority of wrong clocks, but
+//!   needs more rules and persistent state.
+//!
 //! Invariants:
 //! - **No timestamp is ever issued twice**, even if the node crashes or its wall clock is set back.
 //!   Timestamps are issued only up to the reservation on disk, and a restarted node continues above

@@ -6,6 +6,10 @@
 //! has many watches, they switch to the feed of a single `shared_reader`. All of these draw on one
 //! memory budget (`memory`).
 //!
+//! If a member sends no page for six seconds and the others do not cover all slots, the stream
+//! closes. If they could serve a new watch, but their logs do not cover this cursor, the watch is
+//! gone, whereas a long poll falls back to rereading its key every three seconds.
+//!
 //! Invariant: a change is reported only after it has been written to disk.
 
 mod active;

@@ -18,6 +18,10 @@
 //!   distant peer's timeout is never less than twice its round-trip time.
 //! - A request stops waiting for one peer while the next node can still answer. It keeps back two
 //!   thirds of the time that it has left, but no more than that share of a second.
+//!
+//! Writes count their patience as time that is left, because hints for equally slow replicas would
+//! add to the load that made them slow. A request always waits for the peer's p99 latency, and for
+//! 50 ms plus two round trips, so that a short `?timeout=` does not turn every write into a hint.
 
 use std::time::Duration;
 

@@ -7,6 +7,13 @@
 //! whole database, since usage is not tracked per prefix. Reaching it rejects only that prefix's
 //! values, and does not mark the store as full.
 //!
+//! No hints are stored for values rejected by a prefix's watermark, because they would displace all
+//! other hints. Repair stops halfway between it and a full disk, because a larger disk keeps the
+//! writes that the others rejected, and copying them all would fill the others.
+//!
+//! Each replica decides for itself whether it has enough space, because the coordinator's health
+//! view would show freed space a second late.
+//!
 //! Caveats:
 //! - The file system does not report quotas. Only a failed write reveals one, so no reserve is
 //!   kept.

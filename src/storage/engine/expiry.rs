@@ -1,5 +1,7 @@
 //! Maintains the expiry list (the `ends` table), and replaces expired values with tombstones.
 //!
+//! A partial index on `records` could do the same, but would slow down every overwrite.
+//!
 //! Invariants:
 //! - The list changes in the same transaction as the record, and only if the old or the new record
 //!   has an expiry time. Other writes do not touch it.

@@ -2,6 +2,9 @@
 //!
 //! The recording cannot tell which client sent a request, and one client may harmlessly read a few
 //! times and then write a few times. A note therefore requires a sign of several writers.
+//!
+//! The signs are that the writes overlap, that they write the same new value, or that there is
+//! exactly one for each read, at the same node.
 
 use std::collections::BTreeMap;
 

@@ -4,6 +4,9 @@
 //! request to the same node and have the same outcome. Other requests may come in between, which
 //! lets several clients poll at once. Two successful writes differ in their versions, so they are
 //! identical only if they renew the same lease.
+//!
+//! A collapsed box spans from the first request to the last response, and shows that response. It
+//! never spans a whole fault during which none of its requests was sent.
 
 use std::collections::BTreeMap;
 

@@ -15,10 +15,26 @@
 //! - [`listing`]: listings contain every key that existed.
 //! - [`watch`]: watches report every write.
 //!
-//! Reads at `one` are not checked, because they guarantee nothing.
+//! Reads at `one` may be arbitrarily stale, so only their content is checked.
 //!
 //! The checks treat a purged tombstone as still present, so a resurrected value shows up as a stale
 //! version.
+//!
+//! Some checks are weaker in certain runs:
+//!
+//! - In runs with topology changes, three kinds of bugs can go unnoticed: acknowledging a write
+//!   with too few copies, losing a write made at `one`, and losing one acknowledged copy in a
+//!   crash.
+//! - In `succession` runs, the receipts of writes at `one` are not checked, and the check that data
+//!   survives a crash skips the replaced member and its successor.
+//! - After a disk is wiped, rolled back or replaced, the checks require one fewer copy of each
+//!   write, and watches may miss non-strict writes.
+//! - `operator` runs skip `linear`, `expiry`, `listing`, `watch` and the receipts. If a procedure
+//!   loses data, they check only versions, purged keys, recovery, hashes and registers.
+//! - A restamped write may supersede a conditional write that was based on its first version.
+//!   `linear` allows this, but `contents` verifies that a node had a newer version or a floor. A
+//!   handoff floor may come from another key, so `tests/system/run write-order` counts how often
+//!   that happens.
 
 mod contents;
 pub(crate) mod counters;

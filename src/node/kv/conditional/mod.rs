@@ -12,6 +12,11 @@
 //! cannot outlive their results. They have their own limit on the batched stream, because they
 //! could otherwise block the prepares that they are waiting for.
 //!
+//! Some optimizations were measured and rejected. Sending a large value only in the accept saves at
+//! most 7% of CPU time at 16 kB, and needs another path for replicas that missed the accept. A
+//! cache of registers could save less than 9%. Fat LTO, fewer copies, grouped results and one
+//! thread per node each save at most 4%.
+//!
 //! Invariants:
 //! - If a forwarded request receives no reply, its outcome is *unknown*. It is sent to a second
 //!   proposer only if it has an `Idempotency-Key`, which makes that as safe as a client retry.

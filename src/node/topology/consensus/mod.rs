@@ -5,6 +5,10 @@
 //! of a topology change (`topology::change`). The proposer sends a decided topology to all
 //! members. A member that missed it sees the higher epoch in gossip and fetches the topology.
 //!
+//! A join request applies only to the epoch that it names, because a delayed request could
+//! otherwise readmit a node that has since been removed. If a pending vote admits such a node
+//! anyway, the node resumes as a member at its next start.
+//!
 //! Invariants:
 //! - Votes are cast one at a time, and each is on disk before its reply is sent.
 //! - A member is replaced only if the new instance has inherited its data directory, or if the

@@ -10,6 +10,11 @@
 //! The same goes for a slot that only gets another fallback. A write may be on n1 and, as a hint for
 //! n2, on the old fallback. A read of n2 and the new fallback would miss it, unless n2 has caught up.
 //!
+//! A member that regains a slot first clears its old data for it: leftover rows may belong to
+//! purged keys, the registers lack later promises, and an old floor would reject read repairs. A
+//! replica that is more than one epoch behind therefore rejects all requests, since it might have
+//! to clear a slot after acknowledging writes to it.
+//!
 //! Invariants:
 //! - A member has caught up on a slot once it has everything from a majority of the previous
 //!   replicas. Those have activated the change's epoch and reject requests from older ones, so the

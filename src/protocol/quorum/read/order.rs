@@ -4,6 +4,9 @@
 //! then hands its hint to n1 and deletes it, and only then n3 is asked. The read has missed the
 //! record, although one of the two had it all the time. In the opposite order, that cannot happen.
 //!
+//! A large value can outlast its replica's timeout on a distant link. A fallback is then asked as
+//! well, and confirming the replica's version afterward costs one more round trip.
+//!
 //! Invariants:
 //! - In a quorum that counts a fallback, a home replica's reply counts only if it was requested
 //!   after that fallback's reply. A reply with a hint is no exception, as a newer one may have left.

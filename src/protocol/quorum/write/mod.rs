@@ -1,7 +1,8 @@
 //! A quorum write: send the record to all N replicas, and succeed once W of them have it on disk.
 //!
-//! With N = 3 and W = 2, one slow or dead replica delays nobody. A later read asks R = 2 replicas,
-//! and because R + W > N, at least one of them has seen this write.
+//! By default, N = W = 2: a write needs both home replicas, or one of them and a fallback (see
+//! below). With N = 3 and W = 2, as in this example, one slow or dead replica delays nobody. A
+//! later read asks R = 2 replicas, and because R + W > N, at least one of them has seen this write.
 //!
 //! ```
 //! # use a3_protocol::quorum::{Reachability, WriteMachine, WriteState};
@@ -27,8 +28,8 @@
 //!
 //! If a replica is down, a fallback stores a *hint* in its place. When the write cannot reach W
 //! otherwise, the hint of the [group](crate::topology::group)'s fallback is *counted* toward the
-//! quorum. This is Dynamo's sloppy quorum, limited to one fixed node. With the default of N = W = 2,
-//! for example, a write that cannot reach n2 succeeds once n1 has the record and n3 has a hint. A
+//! quorum. This is Dynamo's sloppy quorum, limited to one fixed node. With N = W = 2, for
+//! example, a write that cannot reach n2 succeeds once n1 has the record and n3 has a hint. A
 //! write that a majority of home replicas acknowledges is called *strict*.
 //!
 //! The newest timestamp wins, so a coordinator whose clock lags could lose against an earlier
@@ -39,13 +40,13 @@
 //!
 //! Invariants:
 //! - Every copy that counts is on a disk, either at a home replica or as a counted hint for a home
-//!   replica that has not acknowledged. No disk counts twice.
+//!   replica that has not acknowledged. No disk counts twice (`has_enough_copies`).
 //! - In the first round of a plain write, a reply that reports a newer write does not count as an
 //!   acknowledgement. It does count in the second round, a linearizable write and a write-back,
-//!   where the newer write can only be a concurrent one.
+//!   where the newer write can only be a concurrent one (`on_write_reply`).
 //! - A home replica's `BelowFloor` counts as an acknowledgement only for a tombstone that is
-//!   written back.
-//! - Receipts and results are computed from replies alone.
+//!   written back (`on_write_reply`).
+//! - Receipts and results are computed from replies alone (`receipt`).
 //!
 //! Caveat: readers may have seen a restamped write under its first timestamp.
 //!
