@@ -1,5 +1,8 @@
 //! Checks that a watch reports every acknowledged write that began after it, either with that
 //! write's version or with a newer one.
+//!
+//! It must never report a write that did not happen. During a prolonged fault, it must either close
+//! or report each strict write within 10 s.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

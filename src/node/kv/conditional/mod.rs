@@ -17,6 +17,10 @@
 //! cache of registers could save less than 9%. Fat LTO, fewer copies, grouped results and one
 //! thread per node each save at most 4%.
 //!
+//! After a slow batch, the proposer answers retries from memory (`retry_cache`). A preempted round
+//! does not wait for a replica that has timed out
+//! (`protocol::register::proposer::timed_out_replicas`).
+//!
 //! Invariants:
 //! - If a forwarded request receives no reply, its outcome is *unknown*. It is sent to a second
 //!   proposer only if it has an `Idempotency-Key`, which makes that as safe as a client retry.

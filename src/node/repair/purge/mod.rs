@@ -1,6 +1,11 @@
 //! Purges tombstones. This is the driver of `protocol::repair::purge`: `attempt` sends each step to
 //! the home replicas, and `serve` executes it there. If a step fails, the next attempt starts over.
 //!
+//! An attempt normally runs every eighth of `GC_GRACE`, and shortly after the return of a member
+//! that the purge was waiting for. It raises a floor only if the slot has something old enough to
+//! purge. A replica accepts a step only from the node that raises the floor, and rejects a cutoff
+//! ahead of its own clock, because a seal can never be lowered.
+//!
 //! Invariants:
 //! - A slot's floor is raised only by its lowest-numbered home replica. That node makes one attempt
 //!   at a time, and each attempt stays within one epoch.

@@ -9,6 +9,9 @@
 //! otherwise readmit a node that has since been removed. If a pending vote admits such a node
 //! anyway, the node resumes as a member at its next start.
 //!
+//! The majority for a replacement is counted over *all* members, including the lost one, so two
+//! replacements cannot both win.
+//!
 //! Invariants:
 //! - Votes are cast one at a time, and each is on disk before its reply is sent.
 //! - A member is replaced only if the new instance has inherited its data directory, or if the

@@ -9,6 +9,10 @@
 //! seconds, so they share the work instead of duplicating it. If the differing records do not fit
 //! in one reply, the round resumes at the last leaf received and shortens its next version list to
 //! match, so that large records do not make it list the same leaves repeatedly.
+//!
+//! Replicas that are far out of sync need no special treatment. Even if every leaf differs, the
+//! descent costs 0.6 MB and the lists cost 28 bytes per record, which is small next to the records
+//! themselves.
 
 mod copy;
 
