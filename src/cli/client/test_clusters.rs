@@ -20,13 +20,22 @@ pub(in crate::cli) const TEST_CLUSTER_ID_VARIABLE: &str = "A3_TEST_CLUSTER_ID";
 /// The value of that variable while tests are running, but no test cluster is.
 const NO_CLUSTER: &str = "none";
 
+fn variable(name: &str) -> Option<String> {
+    std::env::var(name).ok().filter(|value| !value.is_empty())
+}
+
+fn is_under_playwright() -> bool {
+    // Older versions mark their web server only with these three settings.
+    let marks = [("BROWSER", "none"), ("FORCE_COLOR", "1"), ("DEBUG_COLORS", "1")];
+    variable("PLAYWRIGHT_TEST").is_some()
+        || marks.into_iter().all(|(name, value)| variable(name).as_deref() == Some(value))
+}
+
 /// Returns `None` unless tests are running.
 fn test_cluster_ids() -> Option<String> {
-    let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
-
     // Playwright starts its web server before any code that could start a test cluster.
     let ids = variable(TEST_CLUSTER_ID_VARIABLE)
-        .or_else(|| variable("PLAYWRIGHT_TEST").map(|_| NO_CLUSTER.to_owned()))?;
+        .or_else(|| is_under_playwright().then(|| NO_CLUSTER.to_owned()))?;
 
     match temporary_cluster_id() {
         Some(id) => Some(format!("{ids},{id}")),

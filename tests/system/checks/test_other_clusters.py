@@ -226,7 +226,9 @@ def test_python(tmp_path: pathlib.Path, version: str) -> None:
 @pytest.mark.parametrize("version", [pytest.param("current", marks=pytest.mark.gate), "0.12.0"])
 def test_javascript(tmp_path: pathlib.Path, version: str) -> None:
     """Neither tests, their hooks nor Playwright's web server write to the developer's cluster, which runs this version."""
-    node_app(tmp_path, "dotenv@16.4.7", "@playwright/test@1.66.1")
+    # Only the newer Playwright sets PLAYWRIGHT_TEST, and only the older one runs on Node.js 18.
+    playwright_version = "1.55.1" if run("node", "--version").startswith("v18.") else "1.66.1"
+    node_app(tmp_path, "dotenv@16.4.7", f"@playwright/test@{playwright_version}")
     files = {f"{name}.js": code for name, code in REFUSED_IN_JAVASCRIPT.items()}
     for name, code in {**files, **PLAYWRIGHT, "explicit.js": EXPLICIT_IN_JAVASCRIPT}.items():
         pathlib.Path(name).write_text(code)
