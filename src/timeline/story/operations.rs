@@ -211,8 +211,8 @@ impl<'a> Outcome<'a> {
         // All versions of a lease count as one, so the texts that name them are not compared.
         let lease = response.rank.and_then(|rank| leases.get(&rank).copied());
         let label = if lease.is_some() { "" } else { response.label.as_str() };
-        let detail =
-            response.detail.as_deref().filter(|_| lease.is_none() || response.status != Some(412));
+        let detail_names_lease = lease.is_some() && response.status == Some(412);
+        let detail = if detail_names_lease { None } else { response.detail.as_deref() };
         let earlier_heals = heals.partition_point(|heal| *heal < operation.request);
 
         Self {
