@@ -35,7 +35,7 @@ pub fn reply_to_hint(
     let newest_delivered = Some(handoff_floor).filter(|floor| *floor >= version.hlc);
 
     match newest_stored.max(newest_delivered) {
-        Some(newest) => ReplicaReply::hinted_below(newest),
+        Some(newest) => ReplicaReply::HintedBelow { newest },
         None => ReplicaReply::Hinted,
     }
 }

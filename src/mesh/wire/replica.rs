@@ -7,7 +7,7 @@ use a3_ports::{
     ReplicaResult,
 };
 use a3_types::limits::{PROPOSALS_PER_BALLOT_MAX, REGISTER_RESULTS_MAX};
-use a3_types::{Ballot, Hlc, Topology, Trace};
+use a3_types::{Ballot, Topology, Trace};
 use bytes::Bytes;
 
 use super::Malformed;
@@ -140,13 +140,14 @@ oneof!(reply::Reply = ReplicaResult {
     Superseded(by) = Ok(ReplicaReply::Superseded { by }),
     BelowFloor(floor) = Ok(ReplicaReply::BelowFloor { floor }),
     Hinted(proto::Hinted { newer_hint: None }) = Ok(ReplicaReply::Hinted),
+    Hinted(proto::Hinted { newer_hint: Some(newest) }) = Ok(ReplicaReply::HintedBelow { newest }),
     WrongEpoch(topology) = Ok(ReplicaReply::WrongEpoch { topology }),
     Refused(refusal) = Ok(ReplicaReply::Refused(refusal)),
     Promised(promise) = Ok(ReplicaReply::Promised(promise)),
     Accepted(proto::AcceptedReply {}) = Ok(ReplicaReply::Accepted),
     Outbid(promised) = Ok(ReplicaReply::Preempted { promised }),
     Failed(error) = Err(error),
-} else "the reply names a newer hint");
+});
 
 /// Encodes the reply to the request with this ID.
 pub(in crate::mesh) fn write_reply(
@@ -157,11 +158,6 @@ pub(in crate::mesh) fn write_reply(
     let reply = match result {
         Ok(ReplicaReply::WrongEpoch { topology }) => {
             Some(reply::Reply::WrongEpoch(topologies.encode(&topology)))
-        }
-        // Nodes up to 0.11.0 would take any other reply to a hint for a failure.
-        Ok(reply) if reply.has_stored_hint() => {
-            let newer_hint = reply.newer_hint().map(|timestamp| timestamp.0);
-            Some(reply::Reply::Hinted(proto::Hinted { newer_hint }))
         }
         result => result.into_wire(),
     };
@@ -177,9 +173,6 @@ pub(in crate::mesh) fn read_reply(
     let result = match reply {
         Some(reply::Reply::WrongEpoch(json)) => {
             topologies.decode(&json).map(|topology| Ok(ReplicaReply::WrongEpoch { topology }))
-        }
-        Some(reply::Reply::Hinted(proto::Hinted { newer_hint: Some(timestamp) })) => {
-            Ok(Ok(ReplicaReply::hinted_below(Hlc(timestamp))))
         }
         reply => ReplicaResult::from_wire(reply),
     };

@@ -119,6 +119,9 @@ macro_rules! oneof {
 macro_rules! convert {
     ($direction:ident ($constant:literal)) => {};
     ($direction:ident ($($message:ident)::+ { $field:ident: None })) => {};
+    ($direction:ident ($($message:ident)::+ { $name:ident: Some($field:ident) })) => {
+        convert!($direction ($field));
+    };
     (into ($field:ident)) => { let $field = $field.into_wire(); };
     (from ($field:ident)) => { let $field = read(stringify!($field), $field)?; };
     ($direction:ident ($($message:ident)::+ { $($field:ident),* })) => {

@@ -175,7 +175,7 @@ fn describe_reply(reply: &ReplicaReply) -> (&'static str, String) {
         ReplicaReply::Promised(_) => "promise",
         ReplicaReply::Accepted => "accepted",
         ReplicaReply::Superseded { by } => return ("not newer", format!("it has {}", by.version)),
-        ReplicaReply::BelowFloor { .. } if reply.has_stored_hint() => {
+        ReplicaReply::HintedBelow { .. } => {
             return ("hint stored", "it may have had a newer one".into());
         }
         ReplicaReply::BelowFloor { .. } => return ("too old", "below the purge floor".into()),

@@ -223,10 +223,8 @@ impl<F: FnOnce(Result<Reaction<'_>, MessageLoss>) + Send> Inbox for ReplyTap<F> 
                 Ok(Reaction::Found(record.as_ref().map(|r| r.version)))
             }
             Ok(Reply::Version { seen, .. }) => Ok(Reaction::Found(seen.map(|seen| seen.version))),
-            Ok(Reply::Stored { .. } | Reply::Hinted | Reply::Promised(_) | Reply::Accepted) => {
-                Ok(Reaction::Done)
-            }
-            Ok(reply @ Reply::BelowFloor { .. }) if reply.has_stored_hint() => Ok(Reaction::Done),
+            Ok(Reply::Stored { .. } | Reply::Promised(_) | Reply::Accepted) => Ok(Reaction::Done),
+            Ok(Reply::Hinted | Reply::HintedBelow { .. }) => Ok(Reaction::Done),
             Ok(Reply::Superseded { by }) => Ok(Reaction::Kept(by.version)),
             Ok(Reply::Preempted { promised }) => Ok(Reaction::Preempted(*promised)),
             Ok(Reply::BelowFloor { .. } | Reply::WrongEpoch { .. } | Reply::Refused(_)) => {

@@ -141,12 +141,12 @@ pub enum ReplicaReply {
     Superseded { by: RecordSummary },
     /// The write was ignored, because the key has no record and the write is below the purge floor.
     /// It could otherwise bring back a deleted value.
-    ///
-    /// A fallback also uses this variant, for a hint that it *has* stored: see
-    /// [`Self::hinted_below`].
     BelowFloor { floor: Floor },
-    /// The hint, or a newer one, is on disk. Use [`Self::has_stored_hint`] to test for that.
+    /// The hint is on disk.
     Hinted,
+    /// A counted hint is on disk, but the key may have had a newer hint, whose timestamp is at most
+    /// `newest`.
+    HintedBelow { newest: Hlc },
     /// The reply to `Prepare`, sent once the promise is on disk.
     Promised(Box<Promise>),
     /// The reply to `Accept` or `Remember`, sent once the data is on disk.
@@ -161,25 +161,17 @@ pub enum ReplicaReply {
 }
 
 impl ReplicaReply {
-    /// Returns a fallback's reply to a counted `Hint` if the key may have had a newer hint, whose
-    /// timestamp is at most `newest`. The hint is on disk nevertheless.
-    ///
-    /// A new variant would break programs that match on this enum. The reply is therefore a floor
-    /// that reaches to the end of time, which no purge floor does.
-    pub fn hinted_below(newest: Hlc) -> Self {
-        let version = Version { hlc: newest, ..Version::default() };
-        Self::BelowFloor { floor: Floor { written: Hlc(u64::MAX), version, ..Floor::default() } }
-    }
-
-    /// Returns the timestamp in a reply that [`Self::hinted_below`] has built.
+    /// Returns the timestamp of a [`Self::HintedBelow`] reply.
     pub fn newer_hint(&self) -> Option<Hlc> {
-        let Self::BelowFloor { floor } = self else { return None };
-        Some(floor.version.hlc).filter(|newest| *self == Self::hinted_below(*newest))
+        match self {
+            Self::HintedBelow { newest } => Some(*newest),
+            _ => None,
+        }
     }
 
     /// Whether the reply says that a hint is on disk, with or without reporting a newer one.
     pub fn has_stored_hint(&self) -> bool {
-        *self == Self::Hinted || self.newer_hint().is_some()
+        matches!(self, Self::Hinted | Self::HintedBelow { .. })
     }
 }
 

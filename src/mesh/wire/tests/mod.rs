@@ -198,6 +198,7 @@ pub(in crate::mesh) fn replica_result() -> impl Strategy<Value = ReplicaResult> 
         prop::option::of(seen()).prop_map(|replaced| Ok(ReplicaReply::Stored { replaced })),
         seen().prop_map(|by| Ok(ReplicaReply::Superseded { by })),
         floor().prop_map(|floor| Ok(ReplicaReply::BelowFloor { floor })),
+        any::<u64>().prop_map(|at| Ok(ReplicaReply::HintedBelow { newest: Hlc(at) })),
         Just(Ok(ReplicaReply::Hinted)),
         register::promise().prop_map(|promise| Ok(ReplicaReply::Promised(Box::new(promise)))),
         Just(Ok(ReplicaReply::Accepted)),
@@ -259,17 +260,6 @@ proptest! {
             prop_assert_eq!(wire.id, id);
             prop_assert_eq!(replica::read_reply(wire.reply, &mut receiver_cache), result);
         }
-    }
-
-    #[test]
-    fn newer_hint_travels_in_the_reply_that_older_nodes_expect(timestamp: u64) {
-        let result = Ok(ReplicaReply::hinted_below(Hlc(timestamp)));
-        let mut cache = TopologyCache::default();
-
-        let wire = round_trip(&replica::write_reply(1, result.clone(), &mut cache));
-
-        prop_assert!(matches!(wire.reply, Some(proto::reply::Reply::Hinted(_))), "{wire:?}");
-        prop_assert_eq!(replica::read_reply(wire.reply, &mut cache), result);
     }
 
     #[test]

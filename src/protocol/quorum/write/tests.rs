@@ -167,7 +167,7 @@ fn write_restamped_without_a_majority_is_not_strict() {
 }
 
 fn hinted_below(timestamp: u64) -> ReplicaResult {
-    Ok(ReplicaReply::hinted_below(Hlc(timestamp)))
+    Ok(ReplicaReply::HintedBelow { newest: Hlc(timestamp) })
 }
 
 #[test]
