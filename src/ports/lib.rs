@@ -16,7 +16,6 @@
 mod backup;
 mod change_log;
 mod commit_observer;
-pub mod log;
 pub mod metrics;
 mod peers;
 mod reply;

@@ -15,8 +15,6 @@ use super::log_queue::LogQueue;
 use super::metrics::LOG_LINES_DROPPED;
 use crate::config::{Config, LogFormat};
 
-/// Users refer to this target in `LOG_FILTER`, so it must not change with the module path.
-const LOG_TARGET: &str = "a3::cli::serve::logging";
 /// The filter directive that `DEBUG_LOG` adds.
 const DEBUG_LOG_DIRECTIVE: &str = "a3::events=debug";
 
@@ -62,7 +60,7 @@ pub(crate) fn init(config: &Config) -> Result<Logging, ServeError> {
         subscriber.try_init().map_err(|e| ServeError::Logging(e.to_string()))?;
 
         for warning in &traces.warnings {
-            tracing::warn!(target: LOG_TARGET, "{warning}");
+            tracing::warn!("{warning}");
         }
         return Ok(Logging { queue, _trace_exporter: Some(traces) });
     }
@@ -101,7 +99,6 @@ fn warn_if_tracing_requested() {
     for name in ["OTEL_EXPORTER_OTLP_ENDPOINT", "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT"] {
         if std::env::var_os(name).is_some() {
             tracing::warn!(
-                target: LOG_TARGET,
                 "{name} has no effect: this binary was built without the `otlp` feature"
             );
         }

@@ -19,8 +19,6 @@ use tracing_subscriber::registry::LookupSpan;
 use super::ServeError;
 use crate::config::Config;
 
-/// Users refer to this target in `LOG_FILTER`, so it must not change with the module path.
-const LOG_TARGET: &str = "a3::cli::serve::traces";
 const EXPORTED_TARGET: &str = "a3::events";
 
 /// The trace exporter. Dropping it flushes the remaining spans.
@@ -64,7 +62,7 @@ impl TraceExporter {
 impl Drop for TraceExporter {
     fn drop(&mut self) {
         if let Err(error) = self.provider.shutdown() {
-            tracing::warn!(target: LOG_TARGET, %error, "cannot flush the remaining traces");
+            tracing::warn!(%error, "cannot flush the remaining traces");
         }
     }
 }

@@ -14,7 +14,6 @@ use std::fs::File;
 use std::sync::Arc;
 use std::time::Duration;
 
-use a3_ports::log;
 use parking_lot::{Condvar, Mutex};
 use rusqlite::{Connection, ErrorCode};
 
@@ -130,7 +129,7 @@ impl Checkpointer {
         let was_pinned = std::mem::replace(&mut self.signal.lock().is_wal_pinned, true);
         self.log_restarted.notify_one();
         if !was_pinned {
-            log::warn!(
+            tracing::warn!(
                 bytes = log.bytes(),
                 "the write-ahead log may exceed its limit because a reader is holding an old \
                  snapshot"

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::sync::{Arc, OnceLock};
 
+use a3_ports::StoreError;
 use a3_ports::metrics::{self, Counter, Gauge, Histogram};
-use a3_ports::{StoreError, log};
 use a3_types::{Key, Slot, SlotSet, Version};
 use parking_lot::Mutex;
 use rusqlite::ErrorCode;
@@ -116,7 +116,7 @@ impl Metrics {
 
     fn log_failed_read(&self, slot: Slot, key: &dyn Display, what: &dyn Display) {
         self.damaged_rows.increment(1);
-        log::error!(%slot, %key, %what, "a stored row is damaged and will not be used");
+        tracing::error!(%slot, %key, %what, "a stored row is damaged and will not be used");
     }
 
     /// Remembers the error if it indicates a corrupt database page, as opposed to a single bad row.
@@ -137,7 +137,7 @@ impl Metrics {
     /// Counts and logs two different records with the same version.
     pub(crate) fn report_conflict(&self, slot: Slot, key: &Key, version: &Version) {
         self.conflicts.increment(1);
-        log::error!(
+        tracing::error!(
             %slot, %key, %version,
             "two different records have the same version; was an old database file restored?"
         );

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use a3_ports::{Clock, StoreError, log};
+use a3_ports::{Clock, StoreError};
 use a3_types::limits::transfer_time;
 use a3_types::{DiskFault, Hlc};
 use parking_lot::{Condvar, Mutex};
@@ -100,7 +100,7 @@ impl StoreStatus {
                 false
             }
             None => {
-                log::error!(%error, "the store has stopped accepting writes");
+                tracing::error!(%error, "the store has stopped accepting writes");
                 *failure = Some(error.clone());
                 true
             }
@@ -221,9 +221,9 @@ impl StoreStatus {
         self.metrics.writable.set(f64::from(self.is_writable() && !self.is_full()));
         match (was_full, self.is_full()) {
             (false, true) => {
-                log::error!("the disk is full; new values are rejected until space is freed")
+                tracing::error!("the disk is full; new values are rejected until space is freed")
             }
-            (true, false) => log::info!("disk space is available again; resuming writes"),
+            (true, false) => tracing::info!("disk space is available again; resuming writes"),
             _ => {}
         }
         true

@@ -14,7 +14,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use a3_ports::{CallKind, Refusal, Reservation, StoreError, ValuePool, log};
+use a3_ports::{CallKind, Refusal, Reservation, StoreError, ValuePool};
 use a3_types::PrefixRules;
 use a3_types::limits::{HUGE_VALUE_BYTES_MIN, SMALL_VALUE_BYTES_MAX};
 use rusqlite::Connection;
@@ -79,7 +79,7 @@ impl WriterThread {
         if !self.status.is_writable() {
             connection::keep_log_on_close(&self.engine.conn);
         } else if let Err(error) = self.engine.save_counters() {
-            log::warn!(
+            tracing::warn!(
                 %error,
                 "cannot save the Merkle tree hashes; records will be recounted at startup"
             );
@@ -212,7 +212,7 @@ impl WriterThread {
                 send_unknown_outcome_to_all(receivers, &StoreError::DiskFull);
             }
             BatchError::Busy => {
-                log::warn!(
+                tracing::warn!(
                     "another process has locked the database; writes are rejected until the lock \
                      is released"
                 );

@@ -165,16 +165,9 @@ fn banned_names(layer: &str, tokens: &[&str]) -> Vec<String> {
     found
 }
 
-/// Reports log macros without a target, and `select!` without `biased;`.
+/// Reports `select!` without `biased;`.
 fn macro_violations(layer: &str, tokens: &[&str]) -> Vec<String> {
     let mut found = Vec::new();
-
-    let logs_without_target = |w: &[&str]| {
-        w[0] == "tracing" && matches!(w[2], "debug" | "info" | "warn" | "error") && w[5] != "target"
-    };
-    if CRATES.contains(&layer) && tokens.windows(6).any(logs_without_target) {
-        found.push("log with `a3_ports::log`, which keeps the log targets stable".to_owned());
-    }
 
     let is_unbiased = |w: &&[&str]| w[0] == "select" && w[1] == "!" && w[3] != "biased";
     let count = tokens.windows(4).filter(is_unbiased).count();
@@ -281,7 +274,6 @@ fn every_rule_reports_its_violations() {
         ("src/mesh/a.rs", "use a3_node::Node;", "a3_node may be used in http"),
         ("src/http/a.rs", "fn f(s: tonic::Status) {}", "tonic may be used in mesh only"),
         ("src/server.rs", "use axum::Router;", "axum may be used in http only"),
-        ("src/node/a.rs", "fn f() { tracing::warn!(%e); }", "log with `a3_ports::log`"),
         ("src/node/a.rs", "use std::collections::HashMap;", "node must not use HashMap"),
         ("src/node/a.rs", "fn f() { std::fs::read(p); }", "node must not use std::fs"),
         ("src/node/a.rs", "async fn f() { tokio::select! { _ = a => {} } }", "without `biased;`"),

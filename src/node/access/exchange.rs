@@ -11,7 +11,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use a3_ports::{Header, PeerError, PeerReply, PeerRequest, StoreError, log};
+use a3_ports::{Header, PeerError, PeerReply, PeerRequest, StoreError};
 use a3_protocol::access::AccessEntries;
 use a3_protocol::access::quorum::{self, ListCompletenessByInstance};
 use a3_types::{Epoch, Member, NodeNum, ReplyError, Topology};
@@ -100,7 +100,7 @@ impl AccessTokens {
         loop {
             self.drop_expired();
             if let Err(error) = self.save_and_clear_incomplete_flag().await {
-                log::debug!(%error, "cannot save the list of access tokens");
+                tracing::debug!(%error, "cannot save the list of access tokens");
             }
             sleep(self.parts.with_jitter(SYNC_INTERVAL)).await;
 
@@ -109,7 +109,7 @@ impl AccessTokens {
             if let Some(Member { node, .. }) = other_members.get(index)
                 && let Err(error) = self.sync_with(*node, BACKGROUND_TIMEOUT).await
             {
-                log::debug!(%node, %error, "cannot sync the list of access tokens");
+                tracing::debug!(%node, %error, "cannot sync the list of access tokens");
             }
         }
     }
@@ -141,7 +141,7 @@ impl AccessTokens {
             return true;
         }
 
-        log::warn!("the topology change is waiting for a majority to store the access tokens");
+        tracing::warn!("the topology change is waiting for a majority to store the access tokens");
         false
     }
 

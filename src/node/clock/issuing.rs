@@ -9,7 +9,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use a3_ports::{Store, StoreError, log};
+use a3_ports::{Store, StoreError};
 use a3_types::Hlc;
 use tokio::time::{Instant, sleep_until};
 
@@ -146,7 +146,7 @@ impl NodeClock {
 
             let Some(limit) = self.next_reservation() else { continue };
             if let Some(by_ms) = self.excessive_wall_skew_ms() {
-                log::debug!(by_ms, "cannot reserve timestamps while the clock is skewed");
+                tracing::debug!(by_ms, "cannot reserve timestamps while the clock is skewed");
                 self.on_reservation_failed();
                 continue;
             }
@@ -173,14 +173,14 @@ impl NodeClock {
         let is_rejecting = self.exceeds_skew(off_ms);
         match (was_rejecting, is_rejecting) {
             (false, true) => {
-                log::warn!(
+                tracing::warn!(
                     off_ms,
                     "this node is rejecting writes because its wall clock differs too much from \
                      the other members' clocks"
                 )
             }
             (true, false) => {
-                log::info!(off_ms, "the wall clock is correct again; resuming writes")
+                tracing::info!(off_ms, "the wall clock is correct again; resuming writes")
             }
             _ => {}
         }
@@ -238,7 +238,7 @@ impl NodeClock {
 /// Logs only the first in a series of failures, because every waiting write triggers another one.
 fn log_first_failure(error: &StoreError, is_failing: &mut bool) {
     if !*is_failing {
-        log::warn!(%error, "cannot reserve timestamps on disk; unable to coordinate writes");
+        tracing::warn!(%error, "cannot reserve timestamps on disk; unable to coordinate writes");
     }
     *is_failing = true;
 }

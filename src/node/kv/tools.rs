@@ -29,11 +29,7 @@ impl NodeParts {
         match self.wait_for_disk(deadline, self.adopt(topology)).await {
             Some(Ok(())) => self.ring_for(level),
             Some(Err(error)) => {
-                tracing::warn!(
-                    target: "a3::node::kv::coordinator",
-                    %error,
-                    "cannot adopt a newer topology"
-                );
+                tracing::warn!(%error, "cannot adopt a newer topology");
                 Err(Failure::unsent(FailureKind::NotReady, level))
             }
             None => Err(Failure::unsent(FailureKind::TimedOut, level)),

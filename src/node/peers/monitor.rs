@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use a3_ports::log;
 use a3_ports::metrics::{self, Gauge};
 use a3_protocol::peers::diagnosis::{Diagnosis, Measurements, PeerLatency};
 use a3_protocol::peers::health_view::ClusterHealthView;
@@ -93,14 +92,14 @@ fn log_changes(parts: &NodeParts, old: &ClusterHealthView, new: &ClusterHealthVi
     for &(node, degradation) in new.degraded() {
         if !old.has_degradation(node, degradation) {
             let cause = degradation.describe(node);
-            log::warn!("{cause}: {}", degradation.advice(node));
+            tracing::warn!("{cause}: {}", degradation.advice(node));
             parts.events.record(node, EventKind::Membership, format!("is degraded: {cause}"));
         }
     }
 
     for &(node, degradation) in old.degraded() {
         if !new.has_degradation(node, degradation) && parts.health.is_reachable(node) {
-            log::info!(%node, cause = degradation.as_str(), "a member has recovered");
+            tracing::info!(%node, cause = degradation.as_str(), "a member has recovered");
             let text = format!("has recovered ({})", degradation.as_str());
             parts.events.record(node, EventKind::Membership, text);
         }

@@ -10,7 +10,7 @@
 
 use std::time::Duration;
 
-use a3_ports::{StoreError, log, metrics};
+use a3_ports::{StoreError, metrics};
 use a3_types::Hlc;
 use tokio::time::{Instant, sleep};
 
@@ -42,7 +42,7 @@ pub(crate) async fn run(parts: NodeParts, has_joined: impl Fn() -> bool) {
         if let Err(error) = &result
             && !was_failing
         {
-            log::warn!(
+            tracing::warn!(
                 %error,
                 "cannot replace expired values with tombstones; they remain hidden from reads"
             );

@@ -21,10 +21,6 @@ use crate::shared::directory::Liveness;
 use crate::shared::event_log::{EventKind, EventLog};
 use crate::shared::latest::{Follower, Latest};
 
-/// The log target. It differs from the module path so that existing `LOG_FILTER` settings keep
-/// working.
-const LOG_TARGET: &str = "a3::node::peers::health";
-
 /// How often [`PeerHealthTable::wait_until_reachable`] polls.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -247,7 +243,7 @@ impl PeerHealthTable {
     fn update(&self, node: NodeNum, update: impl FnOnce(&mut PeerEntry) -> bool) {
         let has_recovered = update(self.entries.lock().entry(node).or_default());
         if has_recovered {
-            tracing::info!(target: LOG_TARGET, %node, "a member is replying to requests again");
+            tracing::info!(%node, "a member is replying to requests again");
             self.events.record(node, EventKind::Membership, "is replying to requests again");
             self.record_recovery(node);
         }
@@ -262,7 +258,6 @@ impl PeerHealthTable {
         let now_us = self.now_us();
         if self.entries.lock().entry(node).or_default().health.on_timeout(now_us) {
             tracing::warn!(
-                target: LOG_TARGET,
                 %node,
                 "a member is not replying to requests; using fallbacks instead"
             );

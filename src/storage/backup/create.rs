@@ -22,7 +22,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use a3_ports::metrics::{self, Counter, Gauge};
-use a3_ports::{Backup, BackupError, StoreError, log};
+use a3_ports::{Backup, BackupError, StoreError};
 use a3_types::{BackupMetadata, Epoch, Identity, TokenSeed};
 use bytes::Bytes;
 use futures_util::FutureExt;
@@ -248,7 +248,7 @@ impl BackupJob {
             }
             Err(error) => {
                 self.metrics.failures.increment(1);
-                log::warn!(%error, "cannot create a backup");
+                tracing::warn!(%error, "cannot create a backup");
 
                 // Release the permit first, because the client may retry immediately.
                 drop(permit);
@@ -262,7 +262,7 @@ impl BackupJob {
         remove_temp_copy(&self.source.copy_path);
         let result = match self.prepare_copy() {
             Err(error) if self.may_succeed_in_place(&error) => {
-                log::info!(%error, "cannot make a copy; backing up the database file directly");
+                tracing::info!(%error, "cannot make a copy; backing up the database file directly");
                 remove_temp_copy(&self.source.copy_path);
                 self.prepare_in_place()
             }
@@ -289,7 +289,7 @@ impl BackupJob {
         self.metrics.last_success.set(self.now_ms as f64 / 1e3);
         self.metrics.duration_seconds.set(self.started_at.elapsed().as_secs_f64());
         self.metrics.bytes.set(bytes as f64);
-        log::info!(bytes, took = ?self.started_at.elapsed(), "created and verified a backup");
+        tracing::info!(bytes, took = ?self.started_at.elapsed(), "created and verified a backup");
     }
 
     fn prepare_copy(&self) -> Result<VerifiedBackup, BackupError> {

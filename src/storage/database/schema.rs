@@ -7,7 +7,6 @@
 
 use std::sync::OnceLock;
 
-use a3_ports::log;
 use rusqlite::{Connection, Row};
 
 /// Migration `n` is at index `n - 1`.
@@ -117,11 +116,13 @@ pub(crate) fn remove_conflicts(conn: &Connection, version: u32) -> rusqlite::Res
 fn remove_conflict(conn: &Connection, entry: &SchemaEntry) -> rusqlite::Result<()> {
     let SchemaEntry { kind, name, sql, .. } = entry;
     if kind == "table" && !entry.is_statistics() {
-        log::warn!("renaming the table {name} to {name}_renamed, because a3 now needs its name");
+        tracing::warn!(
+            "renaming the table {name} to {name}_renamed, because a3 now needs its name"
+        );
         return conn.execute_batch(&format!("ALTER TABLE {name} RENAME TO {name}_renamed"));
     }
 
-    log::warn!(sql, "dropping the {kind} {name}, which another program added to the database");
+    tracing::warn!(sql, "dropping the {kind} {name}, which another program added to the database");
     conn.execute(&format!("DROP {kind} IF EXISTS \"{}\"", name.replace('"', "\"\"")), []).map(drop)
 }
 

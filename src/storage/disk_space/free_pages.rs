@@ -133,10 +133,8 @@ impl Reclaimer {
                 self.next_page = next_page;
             }
             Err(error) => {
-                // The log target keeps this module's former name, because users may have that name
-                // in their `LOG_FILTER`.
                 tracing::warn!(
-                    target: "a3::storage::room::free_pages", %error,
+                    %error,
                     "cannot return free space to the file system; the database will reuse it"
                 );
                 self.next_page = None;

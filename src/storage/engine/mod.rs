@@ -29,7 +29,6 @@ use std::sync::{Arc, OnceLock};
 
 use a3_ports::{
     ChangeLog, CommitObserver, DiskChange, DiskChangeReason, RecordSummary, Refusal, ReplicaReply,
-    log,
 };
 use a3_protocol::fallback::HandoffFloors;
 use a3_protocol::replica::{self, WriteRule};
@@ -267,7 +266,7 @@ impl Engine {
             | Mutation::Accept { slot, key, .. } => {
                 self.metrics.report_damaged_row(*slot, key, error);
             }
-            _ => log::error!(%error, "the database is damaged"),
+            _ => tracing::error!(%error, "the database is damaged"),
         }
     }
 

@@ -8,7 +8,6 @@
 
 use std::time::Duration;
 
-use a3_ports::log;
 use a3_types::{HashSum, Key, Leaf, Slot, Token, TokenSeed};
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, Row, params};
@@ -50,7 +49,7 @@ pub(crate) fn recount_due_slots(conn: &Connection, counters: &Counters, seed: Op
 
 fn log_failure(slot: Slot, result: rusqlite::Result<()>) {
     if let Err(error) = result {
-        log::error!(
+        tracing::error!(
             %slot, %error,
             "cannot count the slot's records; anti-entropy will skip the slot for now"
         );

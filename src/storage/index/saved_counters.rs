@@ -8,7 +8,6 @@
 //! - The overall checksum covers every slot's checksum. If one slot is damaged, none is used.
 //! - Empty slots and slots with uncertain sums are not saved. They are counted from their rows.
 
-use a3_ports::log;
 use a3_types::{HashSum, Slot};
 use rusqlite::{Connection, params};
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
@@ -69,7 +68,7 @@ pub(crate) fn restore(
 
     match loaded {
         Ok((saved, total_checksum)) if expected_checksum == Some(total_checksum) => {
-            log::info!(
+            tracing::info!(
                 slots = saved.len(),
                 "loaded the Merkle tree hashes that were saved at the last stop"
             );
@@ -77,9 +76,9 @@ pub(crate) fn restore(
                 counters.restore(*slot, *count, leaf_hashes);
             }
         }
-        Ok(_) => log::warn!("the saved Merkle tree hashes are damaged; recounting the records"),
+        Ok(_) => tracing::warn!("the saved Merkle tree hashes are damaged; recounting the records"),
         Err(error) if indicates_damage(&error) => {
-            log::warn!(%error, "the saved Merkle tree hashes are damaged; recounting the records")
+            tracing::warn!(%error, "the saved Merkle tree hashes are damaged; recounting the records")
         }
         Err(error) => return Err(error),
     }

@@ -28,7 +28,7 @@ use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
-use a3_ports::{Entropy, log};
+use a3_ports::Entropy;
 use a3_types::memory::MemoryPlan;
 use a3_types::{Identity, NodeNum, PrefixRules, Renewal};
 use rusqlite::{Connection, ErrorCode};
@@ -185,7 +185,7 @@ fn open_checked(
     } else if replaceable {
         return Err(damaged("the disk cannot read a page of the file".into()));
     } else {
-        log::error!(
+        tracing::error!(
             database = %path.display(),
             "the disk cannot read a page of the database, and no other member has its records. \
              Stop the node, and save the readable records with a3 export --backup"
@@ -200,7 +200,7 @@ fn open_checked(
 
     rewrite_wal(&dir.wal_path(), &path).map_err(io_error)?;
     if let Err(error) = dir.renew_log_link() {
-        log::info!(%error, "cannot renew the hard link to the write-ahead log");
+        tracing::info!(%error, "cannot renew the hard link to the write-ahead log");
     }
 
     let had_log = dir.has_valid_log();

@@ -17,7 +17,6 @@ use std::fs::File;
 use std::io::{self, Read as _};
 use std::path::Path;
 
-use a3_ports::log;
 use rusqlite::{Connection, ErrorCode};
 use rustix::io::Errno;
 
@@ -188,11 +187,13 @@ fn is_unsupported_sql(error: &rusqlite::Error) -> bool {
 pub(crate) fn run(conn: &Connection, status: &StoreStatus) {
     let started_at = tokio::time::Instant::now();
     match check_integrity(conn) {
-        Ok(None) => log::info!(took = ?started_at.elapsed(), "checked all pages of the database"),
+        Ok(None) => {
+            tracing::info!(took = ?started_at.elapsed(), "checked all pages of the database")
+        }
         Ok(Some(damage)) => status.stop_for_damage(&damage),
         Err(error) if indicates_damage(&error) => status.stop_for_damage(&error.to_string()),
         Err(error) if error.sqlite_error_code() == Some(ErrorCode::OperationInterrupted) => {}
-        Err(error) => log::warn!(%error, "cannot check the pages of the database"),
+        Err(error) => tracing::warn!(%error, "cannot check the pages of the database"),
     }
 }
 

@@ -6,7 +6,7 @@
 
 use std::path::Path;
 
-use a3_ports::{Entropy, log};
+use a3_ports::Entropy;
 use a3_types::{Identity, InstanceId, Renewal, Slot, Topology};
 use rusqlite::Connection;
 
@@ -59,7 +59,7 @@ pub(super) fn renewed_identity(identity: Identity, entropy: &dyn Entropy) -> Ide
         }
         Some(Renewal::Forget { .. }) => {
             let new = identity.successor(InstanceId(entropy.uuid()));
-            log::warn!(
+            tracing::warn!(
                 was = %identity.instance, instance = %new.instance,
                 "{} is starting as a new instance with its existing records", new.node
             );

@@ -14,7 +14,7 @@ use std::io;
 use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 
-use a3_ports::{ChangeLog, Clock, CommitObserver, Entropy, StoreFuture, ValuePool, log};
+use a3_ports::{ChangeLog, Clock, CommitObserver, Entropy, StoreFuture, ValuePool};
 use a3_types::{DiskFault, Identity, PrefixRules, TokenSeed};
 use parking_lot::Mutex;
 use rusqlite::{Connection, InterruptHandle};
@@ -298,7 +298,7 @@ impl SqliteStore {
             if let Err(error) =
                 threads.dir.record_close(&self.identity.lock(), checkpointed, damage)
             {
-                log::warn!(%error, "cannot record the shutdown in the identity file");
+                tracing::warn!(%error, "cannot record the shutdown in the identity file");
             }
         }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use a3_ports::{Refusal, log};
+use a3_ports::Refusal;
 use a3_protocol::peers::median_clock::MedianTime;
 use a3_protocol::peers::patience::{Timeout, patience_for};
 use a3_protocol::quorum::ImportVerdict;
@@ -90,7 +90,7 @@ impl Node {
                     return Err(failure);
                 }
                 Err(failure) => {
-                    log::debug!(line = line.number, kind = %failure.kind, "retrying an import line")
+                    tracing::debug!(line = line.number, kind = %failure.kind, "retrying an import line")
                 }
             }
 

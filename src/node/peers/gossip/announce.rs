@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use a3_ports::log;
 use a3_types::Member;
 
 use super::Gossip;
@@ -92,7 +91,7 @@ impl Gossip {
             .store
             .update_identity(Box::new(|identity| identity.known_addresses = addresses));
         if let Err(error) = update.await {
-            log::warn!("cannot save the members' addresses: {error}");
+            tracing::warn!("cannot save the members' addresses: {error}");
             self.addresses_changed.store(true, Ordering::Relaxed);
         }
     }

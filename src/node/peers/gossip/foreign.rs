@@ -9,7 +9,7 @@
 
 use std::collections::BTreeMap;
 
-use a3_ports::{PeerError, PeerReply, PeerRequest, log};
+use a3_ports::{PeerError, PeerReply, PeerRequest};
 use a3_protocol::peers::gossip::State;
 use a3_protocol::topology::bootstrap::format_nodes;
 use parking_lot::Mutex;
@@ -28,7 +28,7 @@ impl ForeignAddresses {
         match reply {
             Err(PeerError::ForeignCluster(cluster)) => {
                 if self.0.lock().insert(address.to_owned(), None).is_none() {
-                    log::warn!(
+                    tracing::warn!(
                         address,
                         %cluster,
                         "the node at this address belongs to another cluster; check SEEDS"
@@ -37,7 +37,7 @@ impl ForeignAddresses {
             }
             Err(PeerError::Untrusted(reason)) => {
                 if self.0.lock().insert(address.to_owned(), Some(reason.clone())).is_none() {
-                    log::warn!(
+                    tracing::warn!(
                         address,
                         "no trusted connection to the node at this address: {reason}"
                     );
@@ -96,7 +96,7 @@ impl Gossip {
             if let Ok(PeerReply::Topology { topology: Some(theirs) }) = reply
                 && let Err(error) = parts.adopt(theirs).await
             {
-                log::warn!(%error, "cannot adopt a newer topology");
+                tracing::warn!(%error, "cannot adopt a newer topology");
             }
         }));
     }

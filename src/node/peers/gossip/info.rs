@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use a3_ports::{InfoVersion, NodeInfo, PeerError, PeerReply, PeerRequest, log};
+use a3_ports::{InfoVersion, NodeInfo, PeerError, PeerReply, PeerRequest};
 use a3_types::NodeNum;
 use tokio::time::{Instant, sleep_until};
 
@@ -221,9 +221,9 @@ impl Gossip {
                 }
                 self.queue_pull(digest.into_iter());
             }
-            Ok(_) => log::debug!(%node, "a member sent an unexpected reply"),
+            Ok(_) => tracing::debug!(%node, "a member sent an unexpected reply"),
             Err(PeerError::Unreachable | PeerError::TimedOut) => {}
-            Err(error) => log::debug!(%node, %error, "cannot fetch a member's status"),
+            Err(error) => tracing::debug!(%node, %error, "cannot fetch a member's status"),
         }
     }
 

@@ -23,7 +23,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use a3_ports::metrics::{self, Counter, DIRECTIONS, Gauge};
-use a3_ports::{InfoVersion, NodeInfo, PeerRequest, log};
+use a3_ports::{InfoVersion, NodeInfo, PeerRequest};
 use a3_protocol::peers::gossip::{Effects, GossipId, Membership, State, Timer};
 use a3_types::limits::GOSSIP_PACKET_BYTES_MAX;
 use a3_types::{Identity, Member, NodeNum};
@@ -224,11 +224,14 @@ impl Gossip {
 
         if let Some(reason) = effects.rejected {
             self.packets_rejected.increment(1);
-            log::debug!("rejected a gossip packet: {reason}");
+            tracing::debug!("rejected a gossip packet: {reason}");
         }
         if effects.renewed {
             self.identity_renewals.increment(1);
-            log::info!("{} was reported as down; announcing that it is alive", self.identity.node);
+            tracing::info!(
+                "{} was reported as down; announcing that it is alive",
+                self.identity.node
+            );
         }
         if has_new_timers {
             self.timer_added.notify_one();

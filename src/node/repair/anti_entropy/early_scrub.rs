@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use a3_ports::{LeafContents, NodeState, PeerReply, PeerRequest, StoreError, log};
+use a3_ports::{LeafContents, NodeState, PeerReply, PeerRequest, StoreError};
 use a3_protocol::topology::ring::Ring;
 use a3_types::text::pluralize;
 use a3_types::{CompareDepth, Leaf, NodeNum, Slot};
@@ -117,7 +117,7 @@ impl AntiEntropy {
             Ok(PeerReply::Convergence(result)) => result.differing,
             Ok(_) => 0,
             Err(error) => {
-                log::warn!(%peer, %error, "a peer did not finish checking its rows for a repair");
+                tracing::warn!(%peer, %error, "a peer did not finish checking its rows for a repair");
                 0
             }
         }
@@ -196,7 +196,7 @@ impl AntiEntropy {
                 all_replied
             }
             Err(error) => {
-                log::warn!(%slot, %error, "cannot read a slot to restore its damaged rows");
+                tracing::warn!(%slot, %error, "cannot read a slot to restore its damaged rows");
                 matches!(error, StoreError::Damaged(_))
             }
         };
@@ -245,7 +245,7 @@ impl AntiEntropy {
             return;
         }
 
-        log::warn!(rows, "restored damaged or missing rows from other replicas");
+        tracing::warn!(rows, "restored damaged or missing rows from other replicas");
         let text =
             format!("restored {} from other replicas", pluralize(rows, "damaged or missing row"));
         self.parts.events.record(self.parts.me, EventKind::Damage, text);

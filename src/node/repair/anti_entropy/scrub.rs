@@ -22,7 +22,7 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use a3_ports::{LeafContents, StoreError, log};
+use a3_ports::{LeafContents, StoreError};
 use a3_protocol::repair::hashtree;
 use a3_protocol::topology::ring::Ring;
 use a3_types::{CompareDepth, Leaf, NodeNum, Slot, SlotSet, Span};
@@ -100,12 +100,15 @@ impl AntiEntropy {
 
     fn log_scrub_problems(&self, result: &ScrubResult) {
         if let Some(error) = &result.read_error {
-            log::warn!(%error, "the scrub could not read all slots; it will try again later");
+            tracing::warn!(%error, "the scrub could not read all slots; it will try again later");
         }
 
         let damaged = result.damaged_leaves;
         if damaged > 0 {
-            log::warn!(damaged, "the scrub found damaged rows; repairing them from other replicas");
+            tracing::warn!(
+                damaged,
+                "the scrub found damaged rows; repairing them from other replicas"
+            );
             let text = format!(
                 "found damaged rows in {damaged} of the Merkle tree's leaves and is repairing \
                  them from other replicas"
@@ -132,7 +135,7 @@ impl AntiEntropy {
                     self.repair_damage(&ring, slot, damage).await;
                 }
                 Err(error @ StoreError::Damaged(_)) => {
-                    log::error!(%slot, %error, "the scrub cannot read a damaged slot");
+                    tracing::error!(%slot, %error, "the scrub cannot read a damaged slot");
                     result.damaged_leaves += Leaf::PER_SLOT;
                 }
                 Err(error) => result.read_error = Some(error),
@@ -219,7 +222,7 @@ impl AntiEntropy {
         if all_replied {
             match self.overwrite_damaged_rows(ring, newest).await {
                 Ok(rows) => progress.add_received(rows),
-                Err(error) => log::warn!(%slot, %error, "cannot replace damaged rows"),
+                Err(error) => tracing::warn!(%slot, %error, "cannot replace damaged rows"),
             }
         }
         all_replied
@@ -252,8 +255,10 @@ impl AntiEntropy {
 
         match self.parts.store.delete_damaged(slot, damage.rows).await {
             Ok(0) => {}
-            Ok(rows) => log::warn!(%slot, rows, "deleted damaged rows that no other replica has"),
-            Err(error) => log::warn!(%slot, %error, "cannot delete damaged rows"),
+            Ok(rows) => {
+                tracing::warn!(%slot, rows, "deleted damaged rows that no other replica has")
+            }
+            Err(error) => tracing::warn!(%slot, %error, "cannot delete damaged rows"),
         }
     }
 
@@ -279,7 +284,7 @@ impl AntiEntropy {
             match self.exchange_leaves(*peer, slot, leaves, newest, progress).await {
                 Ok(()) => successes += 1,
                 Err(error) => {
-                    log::warn!(%slot, %peer, stop = %error, "cannot repair damaged rows from a peer's copy")
+                    tracing::warn!(%slot, %peer, stop = %error, "cannot repair damaged rows from a peer's copy")
                 }
             }
         }
@@ -294,7 +299,7 @@ impl AntiEntropy {
     async fn set_aside_database(&self) {
         let Some(ring) = self.parts.routing.ring() else { return };
         if ring.topology().moving.is_some() {
-            log::warn!(
+            tracing::warn!(
                 "a register is damaged; the database cannot be replaced until the topology \
                  change finishes, because slots cannot be compared while they are moving"
             );
@@ -306,7 +311,7 @@ impl AntiEntropy {
             if !self.parts.health.is_reachable(*peer)
                 || self.repair(*peer, &[], &OperationProgress::default()).await.is_err()
             {
-                log::warn!(
+                tracing::warn!(
                     %peer,
                     "a register is damaged; the database cannot be replaced until every other \
                      member is in sync with this node"

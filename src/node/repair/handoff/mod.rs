@@ -24,8 +24,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use a3_ports::HintTotals;
 use a3_ports::metrics::{self, Counter, Gauge, RUNTIME_LABEL_VALUES};
-use a3_ports::{HintTotals, log};
 use a3_protocol::repair::handoff::{HandoffSchedule, HintRoute};
 use a3_protocol::topology::ring::Ring;
 use a3_types::text::pluralize;
@@ -185,7 +185,7 @@ impl Handoff {
         let began_at = Instant::now();
         let mut delivery = HintDelivery::new(&self.parts, ring, target, route == HintRoute::Direct);
         if let Err(error) = delivery.deliver_pages(HINTS_PER_PAGE).await {
-            log::warn!(%target, %error, "cannot read or delete hints");
+            tracing::warn!(%target, %error, "cannot read or delete hints");
             delivery.result.was_interrupted = true;
             delivery.result.remaining_slots = Slot::all().collect();
         }
@@ -224,7 +224,7 @@ impl Handoff {
         match self.parts.store.drop_hints_before(cutoff_ms).await {
             Ok(0) => {}
             Ok(dropped) => {
-                log::info!(
+                tracing::info!(
                     dropped,
                     "dropped hints that are older than the hint window; read repair and \
                      anti-entropy will update the replicas instead"
@@ -234,7 +234,7 @@ impl Handoff {
                     pluralize(dropped, "hint")
                 ));
             }
-            Err(error) => log::warn!(%error, "cannot drop old hints"),
+            Err(error) => tracing::warn!(%error, "cannot drop old hints"),
         }
     }
 

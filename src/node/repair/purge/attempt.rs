@@ -11,7 +11,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use a3_ports::log;
 use a3_protocol::repair::purge::{self, PurgeAction};
 use a3_protocol::topology::ring::Ring;
 use a3_types::{DropRequest, Floor, Hlc, Key, NodeNum, PurgeReply, PurgeStep, Slot, SlotSet};
@@ -379,7 +378,7 @@ impl<'a> Attempt<'a> {
                     drops.insert(slot, DropRequest { slot, floor, up_to });
                 }
                 Err(error) => {
-                    log::warn!(%slot, %error, "cannot read a slot's tombstones");
+                    tracing::warn!(%slot, %error, "cannot read a slot's tombstones");
                     self.blockers.insert(parts.me, "its tombstones cannot be read".to_owned());
                 }
             }

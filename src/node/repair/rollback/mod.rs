@@ -21,9 +21,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use a3_ports::{
-    Header, IdentityUpdate, NodeInfo, NodeState, PeerError, PeerReply, PeerRequest, log,
-};
+use a3_ports::{Header, IdentityUpdate, NodeInfo, NodeState, PeerError, PeerReply, PeerRequest};
 use a3_protocol::repair::rollback::{
     DiskMarkTracker, ReceivedMarks, RollbackEvidence, can_restore_from_peers, choose_renewal,
 };
@@ -139,7 +137,7 @@ impl RollbackDetector {
         };
 
         if is_first {
-            log::error!("{}", self.wait_reason().unwrap_or_default());
+            tracing::error!("{}", self.wait_reason().unwrap_or_default());
             let text = format!(
                 "lost acknowledged data: its disk was rolled back (detected by {})",
                 rollback.member
@@ -237,7 +235,7 @@ impl RollbackDetector {
                 }
                 (Some(_), Some(topology)) => self.check_successor_not_replaced(topology)?,
                 (None, _) if !has_logged => {
-                    log::error!("{}", self.wait_reason().unwrap_or_default());
+                    tracing::error!("{}", self.wait_reason().unwrap_or_default());
                     has_logged = true;
                 }
                 _ => {}
@@ -313,7 +311,7 @@ impl RollbackDetector {
             let result = self.parts.store.update_identity(update).await;
             if let Err(error) = &result {
                 // The next message triggers a retry, or the next startup rediscovers the rollback.
-                log::warn!(%error, "cannot update the identity file");
+                tracing::warn!(%error, "cannot update the identity file");
             }
 
             if rollback.is_some() {
@@ -359,7 +357,7 @@ impl RollbackDetector {
             failed => failed,
         };
         if let Err(error) = &result {
-            log::warn!(%error, "cannot write the new identity to disk");
+            tracing::warn!(%error, "cannot write the new identity to disk");
         }
         result.is_ok()
     }

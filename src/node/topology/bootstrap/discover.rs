@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use a3_ports::{Header, PeerError, PeerReply, PeerRequest, log};
+use a3_ports::{Header, PeerError, PeerReply, PeerRequest};
 use a3_protocol::topology::bootstrap::{BootstrapConflict, JoinMode};
 use a3_types::Topology;
 use futures_util::future::join_all;
@@ -36,7 +36,7 @@ impl Bootstrap {
 
             let status = self.wait_reason();
             if status != last_logged && !status.is_empty() {
-                log::info!("{} {status}", self.own_announcement.node);
+                tracing::info!("{} {status}", self.own_announcement.node);
                 last_logged = status;
             }
             self.wait_for_next_round().await;

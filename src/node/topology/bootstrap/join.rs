@@ -9,7 +9,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use a3_ports::{PeerError, PeerReply, PeerRequest, log};
+use a3_ports::{PeerError, PeerReply, PeerRequest};
 use a3_protocol::topology::bootstrap::{BootstrapConflict, JoinMode, check_may_serve};
 use a3_types::{ClusterId, Epoch, Identity, Topology, majority};
 use futures_util::StreamExt as _;
@@ -131,7 +131,7 @@ impl Bootstrap {
 
             let reason = format!("{reason}. {}", rejoin_advice(problem.as_deref()));
             if reason != last_logged {
-                log::info!(
+                tracing::info!(
                     "{} is waiting to rejoin the cluster: {reason}",
                     self.own_announcement.node
                 );
@@ -156,14 +156,14 @@ impl Bootstrap {
     ) -> Result<(), BootstrapError> {
         let cluster = topology.cluster_id;
         mode.check_allowed(topology, &self.own_announcement)?;
-        log::warn!(
+        tracing::warn!(
             "{conflict}; waiting until the members allow this node to replace that instance"
         );
 
         loop {
             match self.request_membership(cluster, mode).await? {
                 JoinReply::NumberInUse(reason) => {
-                    log::error!("{reason}");
+                    tracing::error!("{reason}");
                     return Err(conflict.into());
                 }
                 JoinReply::Undecided(reason) => {
@@ -204,7 +204,7 @@ impl Bootstrap {
                  its slots; {reason}"
             );
             if status != last_logged {
-                log::info!("{} {status}", self.own_announcement.node);
+                tracing::info!("{} {status}", self.own_announcement.node);
                 last_logged.clone_from(&status);
             }
             self.state.lock().join_status = Some(status);

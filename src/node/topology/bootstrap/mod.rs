@@ -24,7 +24,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use a3_ports::{Announcement, PeerError, PeerReply, PeerRequest, StoreError, log};
+use a3_ports::{Announcement, PeerError, PeerReply, PeerRequest, StoreError};
 use a3_protocol::topology::bootstrap::{self, BootstrapConflict, BootstrapMachine, JoinMode};
 use a3_types::{ClusterId, Hlc, Identity, Member, NodeNum, Slot, Topology};
 use futures_util::future::join_all;
@@ -250,7 +250,7 @@ impl Bootstrap {
 
         let topology = self
             .new_cluster(std::slice::from_ref(&self.own_announcement), self.parts.clock.wall_ms());
-        log::info!(
+        tracing::info!(
             cluster = %topology.cluster_id,
             "{} is bootstrapping a cluster of its own, because SEEDS lists no other node",
             self.own_announcement.node
@@ -458,14 +458,14 @@ impl Bootstrap {
         }
 
         let members = bootstrap::format_nodes(topology.members.iter().map(|m| &m.node));
-        log::info!(
+        tracing::info!(
             cluster = %topology.cluster_id,
             epoch = %topology.epoch,
             "{} is a member of {members}",
             self.own_announcement.node
         );
         for warning in ignored_settings::warnings(&self.own_announcement, &topology) {
-            log::warn!("{warning}");
+            tracing::warn!("{warning}");
         }
 
         self.parts.routing.install(topology);

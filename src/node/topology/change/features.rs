@@ -4,7 +4,7 @@
 //! instance that joins later is admitted only if it supports that level
 //! (`TopologyConsensus::handle_join_request`).
 
-use a3_ports::{PeerReply, PeerRequest, log};
+use a3_ports::{PeerReply, PeerRequest};
 use a3_protocol::topology::consensus::with_features;
 use a3_types::{FeatureLevel, Member, Topology};
 
@@ -23,7 +23,7 @@ impl ChangeDriver {
         let step =
             |current: &Topology| if current == topology { Ok(next.clone()) } else { Err(()) };
         if let Ok(Some(_)) = self.consensus.decide(step).await {
-            log::info!(%features, "all members are upgraded; the new features are now enabled");
+            tracing::info!(%features, "all members are upgraded; the new features are now enabled");
         }
     }
 

@@ -24,7 +24,7 @@ mod tests;
 use std::sync::Arc;
 use std::time::Duration;
 
-use a3_ports::{PeerError, PeerReply, PeerRequest, log};
+use a3_ports::{PeerError, PeerReply, PeerRequest};
 use a3_protocol::peers::service::{ChangeCost, ServiceLevel};
 use a3_protocol::topology::bootstrap::format_nodes;
 use a3_protocol::topology::change::{self, InvalidChange, TopologyRequest};
@@ -117,7 +117,7 @@ impl ChangeDriver {
 
         if let Ok(Some(decided)) = self.consensus.decide(step).await {
             let since = change_id(topology);
-            log::info!(epoch = %decided.epoch, ?since, "the topology change is complete");
+            tracing::info!(epoch = %decided.epoch, ?since, "the topology change is complete");
         }
     }
 

@@ -30,7 +30,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use a3_ports::{PeerError, PeerReply, PeerRequest, log};
+use a3_ports::{PeerError, PeerReply, PeerRequest};
 use a3_protocol::topology::consensus;
 use a3_protocol::topology::ring::Ring;
 use a3_types::{Ballot, Epoch, InstanceId, NodeNum, Topology};
@@ -146,7 +146,7 @@ impl TopologyConsensus {
                 && let Some(member) = new.topology().member(node)
             {
                 let instance = member.instance;
-                log::info!(%epoch, %instance, "{node} was replaced by a new instance");
+                tracing::info!(%epoch, %instance, "{node} was replaced by a new instance");
                 let text = format!("was replaced by a new instance in epoch {epoch}: {instance}");
                 events.record(node, EventKind::Topology, text);
             }
@@ -249,7 +249,7 @@ impl TopologyConsensus {
     /// Saves and activates a decided topology. If that fails, it is fetched again later.
     pub(crate) async fn adopt(&self, topology: Arc<Topology>) {
         if let Err(error) = self.parts.adopt(topology).await {
-            log::warn!(%error, "cannot adopt a newer topology");
+            tracing::warn!(%error, "cannot adopt a newer topology");
         }
     }
 

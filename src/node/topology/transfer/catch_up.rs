@@ -31,7 +31,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use a3_ports::{StoreError, log};
+use a3_ports::StoreError;
 use a3_protocol::topology::ring::Ring;
 use a3_protocol::topology::slot_sources::SlotSources;
 use a3_types::{Slot, SlotSet};
@@ -53,7 +53,7 @@ impl SlotTransfer {
             if let Some(ring) = self.parts.routing.ring()
                 && let Err(error) = self.transfer_or_drop(&ring).await
             {
-                log::warn!(%error, "cannot transfer or drop slots; trying again");
+                tracing::warn!(%error, "cannot transfer or drop slots; trying again");
                 sleep(POLL_INTERVAL).await;
                 continue;
             }
@@ -82,7 +82,7 @@ impl SlotTransfer {
 
         let slots = pending.len();
         if slots > 0 {
-            log::info!(
+            tracing::info!(
                 slots,
                 epoch = %ring.epoch(),
                 "{me} is fetching its slots for the topology change"
@@ -113,7 +113,7 @@ impl SlotTransfer {
         let dropped =
             self.parts.routing.drop_slots(&*self.parts.store, ring.epoch(), unowned_slots).await?;
         if dropped > 0 {
-            log::info!(
+            tracing::info!(
                 gone = dropped,
                 epoch = %ring.epoch(),
                 "{} dropped the records and registers of slots that moved to other members",

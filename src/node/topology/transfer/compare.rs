@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use a3_ports::{PeerError, PeerReply, PeerRequest, StoreError, log};
+use a3_ports::{PeerError, PeerReply, PeerRequest, StoreError};
 use a3_protocol::topology::ring::Ring;
 use a3_types::{Digest, Epoch, Floor, HashSum, Key, Leaf, LeafSet, NodeNum, Slot, SlotSet, Token};
 use tokio::time::{Instant, sleep};
@@ -182,7 +182,7 @@ impl SlotTransfer {
 
         self.metrics.rows_dropped.increment(dropped);
         if dropped > 0 {
-            log::debug!(
+            tracing::debug!(
                 %slot,
                 gone = dropped,
                 "dropped old records that no longer exist on any source replica"

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use a3_ports::{PeerError, log};
+use a3_ports::PeerError;
 use a3_protocol::topology::ring::Ring;
 use a3_types::text::pluralize;
 use a3_types::{Floor, NodeNum, Slot, SlotSet};
@@ -33,7 +33,7 @@ impl SlotTransfer {
                     self.fetch_missed_slots(&ring, sources).await;
                     sleep(Duration::from_millis(RETRY_DELAY_MS)).await;
                 }
-                log::info!("{} is serving all of its slots again", self.parts.me);
+                tracing::info!("{} is serving all of its slots again", self.parts.me);
             }
 
             tokio::select! {
@@ -57,7 +57,7 @@ impl SlotTransfer {
         let text = format!("has missed a purge and is fetching {slots} from the other replicas");
 
         let me = self.parts.me;
-        log::warn!("{me} {text}");
+        tracing::warn!("{me} {text}");
         self.parts.events.record(me, EventKind::Damage, text);
     }
 

@@ -46,7 +46,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use a3_ports::metrics::{self, Counter, DIRECTIONS, Gauge};
-use a3_ports::{PeerError, PeerReply, PeerRequest, SlotEntry, StoreError, log};
+use a3_ports::{PeerError, PeerReply, PeerRequest, SlotEntry, StoreError};
 use a3_protocol::repair::missed_floors::has_missed_purge;
 use a3_protocol::topology::recovery;
 use a3_protocol::topology::ring::Ring;
@@ -166,7 +166,7 @@ impl SlotTransfer {
             return Ok(());
         }
 
-        log::info!("{} is fetching its slots from the other members", self.parts.me);
+        tracing::info!("{} is fetching its slots from the other members", self.parts.me);
         let start_epoch = self.parts.routing.epoch();
         while !recovery::happened_between(start_epoch, self.parts.routing.epoch())
             && !self.consensus.record_unreplicated_slots_as_lost().await
@@ -183,7 +183,7 @@ impl SlotTransfer {
         self.parts.store.update_identity(Box::new(|identity| identity.rebuilding = false)).await?;
         self.parts.routing.set_rebuilding(false);
         self.metrics.slots.set(0.0);
-        log::info!("{} has fetched all of its slots", self.parts.me);
+        tracing::info!("{} has fetched all of its slots", self.parts.me);
         Ok(())
     }
 
@@ -234,7 +234,7 @@ impl SlotTransfer {
             if now >= warn_at {
                 warn_at = now + STALL_WARNING_INTERVAL;
                 let stuck = stuck.unwrap_or_default();
-                log::warn!(
+                tracing::warn!(
                     slots = remaining.len(),
                     %stuck,
                     "the slot transfer is waiting for sources; see docs/operations/recover.md"
@@ -338,7 +338,7 @@ impl SlotTransfer {
     fn log_lost_slot(&self, slot: Slot) {
         let leaf_sums = self.parts.store.leaf_sums(slot);
         let keys = leaf_sums.map_or(0, |sums| sums.iter().map(|sum| sum.records).sum());
-        log::error!(
+        tracing::error!(
             %slot,
             keys,
             "no other member has a copy of this slot; only the keys already on this node survive"
@@ -379,7 +379,7 @@ impl SlotTransfer {
                 Err(FetchError::Peer(error)) => error.to_string(),
             };
 
-            log::debug!(%slot, %source, why = %reason, "cannot fetch a slot from a source replica");
+            tracing::debug!(%slot, %source, why = %reason, "cannot fetch a slot from a source replica");
             failed_sources.insert(source);
             pending.failure_count = pending.failure_count.saturating_add(1);
             pending.last_failure = Some((source, reason));

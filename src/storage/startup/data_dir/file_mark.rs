@@ -11,7 +11,6 @@ use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
-use a3_ports::log;
 use a3_types::Identity;
 
 use super::{DATABASE_FILE, FILE_MARK_FILE};
@@ -27,8 +26,9 @@ pub(crate) struct FileMarkNote {
 
 impl FileMarkNote {
     pub(super) fn create(dir: &Path, identity: &Identity) -> Self {
-        let file = File::create(dir.join(FILE_MARK_FILE))
-            .inspect_err(|error| log::debug!(%error, "cannot create the note of the file's mark"));
+        let file = File::create(dir.join(FILE_MARK_FILE)).inspect_err(
+            |error| tracing::debug!(%error, "cannot create the note of the file's mark"),
+        );
         Self { file: file.ok(), run: name_of_run(identity) }
     }
 
@@ -39,7 +39,7 @@ impl FileMarkNote {
         // With a fixed width, each note replaces all of the previous one.
         let text = format!("{}{mark:020}\n", self.run);
         if let Err(error) = file.write_all_at(text.as_bytes(), 0) {
-            log::debug!(%error, "cannot note the file's mark");
+            tracing::debug!(%error, "cannot note the file's mark");
         }
     }
 }

@@ -41,7 +41,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
-use a3_ports::{Entropy, log, metrics};
+use a3_ports::{Entropy, metrics};
 use a3_types::{Identity, InstanceId, NodeNum};
 use parking_lot::Mutex;
 use rustix::fs::Mode;
@@ -307,7 +307,7 @@ impl DataDir {
                 return self.start_new_instance(&identity, problem, now_ms, entropy);
             }
 
-            log::warn!(%problem, "starting with a database that may lack acknowledged writes");
+            tracing::warn!(%problem, "starting with a database that may lack acknowledged writes");
             self.last_run.lock().has_unrecorded_loss = true;
             self.save_identity(&identity).map_err(io_error)?;
             self.keep_unused_log(&problem, now_ms).map_err(io_error)?;
@@ -399,7 +399,7 @@ impl DataDir {
         match fs::hard_link(self.wal_path(), self.active_dir().join(WAL_LINK_FILE)) {
             Ok(()) => sync_directory(&self.path),
             Err(error) => {
-                log::info!(
+                tracing::info!(
                     %error,
                     "cannot create a hard link to the write-ahead log; after a crash, open the \
                      database only with sqlite3 -readonly"
@@ -474,7 +474,7 @@ fn restrict_permissions(dir: &Path) {
     for entry in entries.flatten() {
         let is_database_file = entry.file_name().as_bytes().starts_with(DATABASE_FILE.as_bytes());
         if is_database_file && let Err(error) = make_private(&entry) {
-            log::warn!(
+            tracing::warn!(
                 file = %entry.path().display(), %error,
                 "cannot restrict the permissions of this file: other users of this machine may be \
                  able to read it"
@@ -503,7 +503,7 @@ pub(crate) fn remove_temp_copy(copy: &Path) {
     for path in [copy, Path::new(&journal)] {
         match fs::remove_file(path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                log::warn!(%error, path = %path.display(), "cannot delete a temporary backup file");
+                tracing::warn!(%error, path = %path.display(), "cannot delete a temporary backup file");
             }
             _ => {}
         }

@@ -4,7 +4,6 @@ use std::fs::File;
 use std::io;
 use std::path::Path;
 
-use a3_ports::log;
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -134,7 +133,7 @@ fn is_linked_log_merged(dir: &Path) -> bool {
     let result = log_link::is_merged(&dir.join(WAL_LINK_FILE), &dir.join(DATABASE_FILE));
     let is_merged = result.unwrap_or(false);
     if is_merged {
-        log::info!("the database already contains every commit of the last write-ahead log");
+        tracing::info!("the database already contains every commit of the last write-ahead log");
     }
     is_merged
 }

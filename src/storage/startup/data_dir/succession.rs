@@ -15,7 +15,7 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
-use a3_ports::{Entropy, log, metrics};
+use a3_ports::{Entropy, metrics};
 use a3_types::{Identity, InstanceId};
 use serde::{Deserialize, Serialize};
 
@@ -80,7 +80,7 @@ impl DataDir {
         problem: DatabaseProblem,
         entropy: &dyn Entropy,
     ) -> io::Result<Identity> {
-        log::error!(
+        tracing::error!(
             database = %self.database_path().display(), damage = %problem,
             "the database cannot be used; {} is asking the other members to rebuild it", old.node
         );
@@ -138,7 +138,7 @@ impl DataDir {
         self.remove(ACCEPT_LOSS_FILE)?;
         sync_directory(&self.path)?;
 
-        log::error!(
+        tracing::error!(
             database = %self.database_path().display(), kept = %new_name, damage = %problem,
             was = %old.instance, instance = %new.instance,
             "the database cannot be used and was moved aside; {} continues as a new instance",

@@ -12,7 +12,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use a3_ports::{PeerError, PeerReply, PeerRequest, StoreError, log};
+use a3_ports::{PeerError, PeerReply, PeerRequest, StoreError};
 use a3_protocol::topology::bootstrap;
 use a3_protocol::topology::recovery::{self, MemberCondition, MemberConditions};
 use a3_protocol::topology::ring::Ring;
@@ -195,7 +195,7 @@ impl TopologyConsensus {
             return Err(RecoveryFailure::Epoch(self.parts.routing.epoch()));
         }
 
-        log::warn!(
+        tracing::warn!(
             epoch = %next.epoch,
             given_up = %names,
             "{} recovered the cluster at a client's request",
