@@ -99,7 +99,7 @@ pub trait Peers: Send + Sync {
 
     /// Stops reconnecting to a former member until the next [`Self::set_peer`]. Individual calls
     /// still reach it, so that it can learn that it has left.
-    fn retire_peer(&self, _node: NodeNum) {}
+    fn retire_peer(&self, node: NodeNum);
 
     /// Whether the peer is believed to be connected. Also returns `true` if no connection has been
     /// attempted yet.
@@ -107,9 +107,7 @@ pub trait Peers: Send + Sync {
 
     /// Returns the addresses that a seed's name last resolved to, or else the seed itself. Each
     /// call starts a new DNS lookup.
-    fn addresses_of(&self, seed: &str) -> Vec<String> {
-        vec![seed.to_owned()]
-    }
+    fn addresses_of(&self, seed: &str) -> Vec<String>;
 }
 
 /// Handles incoming messages from other nodes. This is the receiving side of [`Peers`].

@@ -334,6 +334,12 @@ mod tests {
 
         fn set_peer(&self, _: NodeNum, _: InstanceId, _: &str) {}
 
+        fn retire_peer(&self, _: NodeNum) {}
+
+        fn addresses_of(&self, seed: &str) -> Vec<String> {
+            vec![seed.to_owned()]
+        }
+
         fn is_connected(&self, _: NodeNum) -> bool {
             true
         }

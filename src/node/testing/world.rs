@@ -226,6 +226,12 @@ impl Peers for NetworkPeers {
         self.introduced.lock().insert(node, (instance, mesh_address.to_owned()));
     }
 
+    fn retire_peer(&self, _: NodeNum) {}
+
+    fn addresses_of(&self, seed: &str) -> Vec<String> {
+        vec![seed.to_owned()]
+    }
+
     fn is_connected(&self, _: NodeNum) -> bool {
         true
     }

@@ -51,9 +51,7 @@ pub trait HashTreeStore: Send + Sync {
     fn leaf_sums(&self, slot: Slot) -> Option<Vec<HashSum>>;
 
     /// Waits until the hashes include every row that a finished read may have seen.
-    fn wait_for_hashes(&self) -> StoreFuture<()> {
-        Box::pin(std::future::ready(Ok(())))
-    }
+    fn wait_for_hashes(&self) -> StoreFuture<()>;
 
     /// Recomputes a slot's hashes from its rows in the background. Call this if the cached hashes
     /// turn out to be wrong.
@@ -61,9 +59,7 @@ pub trait HashTreeStore: Send + Sync {
 
     /// Returns the slots in which the store has met a damaged row since the last call, except for
     /// the damage that [`Self::leaf_contents`] returns to its caller.
-    fn take_suspect_slots(&self) -> SlotSet {
-        SlotSet::NONE
-    }
+    fn take_suspect_slots(&self) -> SlotSet;
 
     /// Reads and verifies the rows under the given Merkle leaves, and returns them sorted by token.
     fn leaf_contents(&self, slot: Slot, leaves: Vec<Leaf>) -> StoreFuture<LeafContents>;

@@ -24,25 +24,17 @@ pub trait NodeStateStore: Send + Sync {
 
     /// Explains why the node's database is unusable, if it is. This store is then a scratch store,
     /// which serves only to ask the members for admission as a new instance, and saves no topology.
-    fn database_problem(&self) -> Option<String> {
-        None
-    }
+    fn database_problem(&self) -> Option<String>;
 
     /// Durably records that the members have admitted the instance of a scratch store. The next
     /// start then sets the unusable database aside.
-    fn record_admission(&self) -> StoreFuture<()> {
-        Box::pin(std::future::ready(Ok(())))
-    }
+    fn record_admission(&self) -> StoreFuture<()>;
 
     /// Whether an operator has accepted a loss of writes that the topology does not record yet.
-    fn has_unrecorded_loss(&self) -> bool {
-        false
-    }
+    fn has_unrecorded_loss(&self) -> bool;
 
     /// Durably notes that the topology records the accepted loss.
-    fn mark_loss_recorded(&self) -> StoreFuture<()> {
-        Box::pin(std::future::ready(Ok(())))
-    }
+    fn mark_loss_recorded(&self) -> StoreFuture<()>;
 
     /// Returns the committed topology.
     fn topology(&self) -> StoreFuture<Option<Topology>>;

@@ -76,9 +76,7 @@ pub trait RecordStore: Send + Sync {
     fn expire_values(&self, now: Hlc, limit: usize) -> StoreFuture<Vec<(Key, Record)>>;
 
     /// Takes a snapshot of the store and verifies each row. Only one backup can run at a time.
-    fn backup(&self) -> BoxFuture<'static, Result<Backup, BackupError>> {
-        Box::pin(async { Err(BackupError::Failed("this store is not backed by a file".into())) })
-    }
+    fn backup(&self) -> BoxFuture<'static, Result<Backup, BackupError>>;
 
     /// Resolves with the reason when the store has permanently stopped writing.
     fn wait_for_failure(&self) -> BoxFuture<'static, StoreError>;

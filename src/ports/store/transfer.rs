@@ -26,11 +26,9 @@ pub trait TransferStore: Send + Sync {
     fn slot_page_for_leaves(
         &self,
         slot: Slot,
-        _leaves: LeafSet,
+        leaves: LeafSet,
         after: Option<Key>,
-    ) -> StoreFuture<SlotPage> {
-        self.slot_page(slot, after)
-    }
+    ) -> StoreFuture<SlotPage>;
 
     /// Merges another replica's entries into this store. For each key, it keeps the newer record,
     /// the higher Paxos promise, and the state that was accepted under the higher ballot. Always

@@ -7,16 +7,17 @@ use a3_protocol::access::{AccessList, ListedToken};
 use a3_protocol::repair::purge::RegisterRetention;
 use a3_types::{
     AccessTokenId, DropRequest, DropResult, Floor, HashSum, Hlc, Identity, Key, KeyChange, Leaf,
-    NodeNum, Record, ResultId, ScanPage, ScanRequest, SealResult, Slot, SlotFloor, SlotSet,
-    SlotSurvey, StorageHealth, StoredResult, Token, TokenSeed, Topology, Version, Vote,
+    LeafSet, NodeNum, Record, ResultId, ScanPage, ScanRequest, SealResult, Slot, SlotFloor,
+    SlotSet, SlotSurvey, StorageHealth, StoredResult, Token, TokenSeed, Topology, Version, Vote,
 };
 use futures_util::FutureExt;
+use futures_util::future::{BoxFuture, ready};
 
 use super::{DiskAccess, DiskState, Rows, StoreFuture};
 use crate::{
-    ChangeLog, HashTreeStore, Hint, HintStore, HintTotals, IdentityUpdate, LeafContents,
-    NodeStateStore, PurgeStore, RecordPage, RecordStore, SlotEntry, SlotPage, StoreError,
-    StoreTotals, Submissions, TransferStore,
+    Backup, BackupError, ChangeLog, HashTreeStore, Hint, HintStore, HintTotals, IdentityUpdate,
+    LeafContents, NodeStateStore, PurgeStore, RecordPage, RecordStore, SlotEntry, SlotPage,
+    StoreError, StoreTotals, Submissions, TransferStore,
 };
 
 #[derive(Debug)]
@@ -103,7 +104,11 @@ impl<A: DiskAccess> RecordStore for ModelStore<A> {
         })
     }
 
-    fn wait_for_failure(&self) -> futures_util::future::BoxFuture<'static, StoreError> {
+    fn backup(&self) -> BoxFuture<'static, Result<Backup, BackupError>> {
+        ready(Err(BackupError::Failed("this store is not backed by a file".into()))).boxed()
+    }
+
+    fn wait_for_failure(&self) -> BoxFuture<'static, StoreError> {
         std::future::pending().boxed()
     }
 }
@@ -158,6 +163,14 @@ impl<A: DiskAccess> HashTreeStore for ModelStore<A> {
         }
     }
 
+    fn wait_for_hashes(&self) -> StoreFuture<()> {
+        ready(Ok(())).boxed()
+    }
+
+    fn take_suspect_slots(&self) -> SlotSet {
+        SlotSet::NONE
+    }
+
     fn recompute_hashes(&self, slot: Slot) {
         self.disk().lock().rows.recount(slot);
     }
@@ -187,6 +200,15 @@ impl<A: DiskAccess> TransferStore for ModelStore<A> {
             let entries = disk.seed().map(|seed| disk.rows.slot(seed, slot)).unwrap_or_default();
             SlotPage { entries, floor: disk.rows.slot_floor(slot).floor, next: None }
         })
+    }
+
+    fn slot_page_for_leaves(
+        &self,
+        slot: Slot,
+        _: LeafSet,
+        after: Option<Key>,
+    ) -> StoreFuture<SlotPage> {
+        self.slot_page(slot, after)
     }
 
     fn merge_slot(&self, entries: Vec<(Token, SlotEntry)>) -> StoreFuture<()> {
@@ -273,6 +295,22 @@ impl<A: DiskAccess> NodeStateStore for ModelStore<A> {
 
     fn update_identity(&self, update: IdentityUpdate) -> StoreFuture<()> {
         self.change(|disk| update(&mut disk.identity))
+    }
+
+    fn database_problem(&self) -> Option<String> {
+        None
+    }
+
+    fn record_admission(&self) -> StoreFuture<()> {
+        ready(Ok(())).boxed()
+    }
+
+    fn has_unrecorded_loss(&self) -> bool {
+        false
+    }
+
+    fn mark_loss_recorded(&self) -> StoreFuture<()> {
+        ready(Ok(())).boxed()
     }
 
     fn topology(&self) -> StoreFuture<Option<Topology>> {

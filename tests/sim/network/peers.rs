@@ -186,6 +186,12 @@ impl Peers for SimPeers {
         }
     }
 
+    fn retire_peer(&self, _: NodeNum) {}
+
+    fn addresses_of(&self, seed: &str) -> Vec<String> {
+        vec![seed.to_owned()]
+    }
+
     fn is_connected(&self, to: NodeNum) -> bool {
         if to == self.me {
             return true;

@@ -81,6 +81,12 @@ impl Peers for FakePeers {
         self.introduced.lock().push((node, instance));
     }
 
+    fn retire_peer(&self, _: NodeNum) {}
+
+    fn addresses_of(&self, seed: &str) -> Vec<String> {
+        vec![seed.to_owned()]
+    }
+
     fn is_connected(&self, to: NodeNum) -> bool {
         self.peers.lock().contains_key(&to)
     }

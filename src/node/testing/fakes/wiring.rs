@@ -60,6 +60,12 @@ impl<W: Wiring> Peers for WiredPeers<W> {
 
     fn set_peer(&self, _: NodeNum, _: InstanceId, _: &str) {}
 
+    fn retire_peer(&self, _: NodeNum) {}
+
+    fn addresses_of(&self, seed: &str) -> Vec<String> {
+        vec![seed.to_owned()]
+    }
+
     fn is_connected(&self, to: NodeNum) -> bool {
         self.wiring.is_connected(self.me, to)
     }
