@@ -239,7 +239,7 @@ settings! {
         SettingDefault::Text("1"),
         "Number of nodes that bootstrap the cluster together.";
 
-    FEATURE_LEVEL_MAX: SettingKind::Number { min: 0, max: 1000 }, SettingDefault::Derived("none"),
+    FEATURE_LEVEL_MAX: SettingKind::Number { min: 1, max: 1000 }, SettingDefault::Derived("none"),
         "Caps the cluster's feature level so that nodes can still be downgraded. It does not lower \
          a level that the cluster has already reached.";
 

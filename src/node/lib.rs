@@ -368,8 +368,8 @@ impl PeerHandler for Node {
         self.rollback.check_header(from, to)?;
         match from.known_mark {
             Some(_) => self.parts.clock.follow_peer_clock(from.hlc, from.wall_ms),
-            // A sender that omits `known_mark` runs an older release, which rejects timestamps far
-            // ahead of its wall clock. `observe` keeps our clock from jumping that far ahead.
+            // A sender omits `known_mark` if it does not know our instance, so it may not be a member
+            // yet. `observe` keeps such a node from pushing our clock far ahead.
             None => self.parts.clock.observe(from.hlc),
         }
         Ok(())
@@ -385,7 +385,7 @@ impl PeerHandler for Node {
     fn deliver(&self, from: NodeNum, instance: Option<InstanceId>, mut batch: Deliveries) {
         if let Some(instance) = instance {
             self.callers.record(from);
-            peers::strangers::refuse_deliveries(&self.parts.routing, from, instance, &mut batch);
+            peers::strangers::refuse_deliveries(&self.parts, from, instance, &mut batch);
         }
         self.replica.deliver(from, batch);
     }
@@ -396,7 +396,7 @@ impl PeerHandler for Node {
         request: PeerRequest,
     ) -> BoxFuture<'static, Result<PeerReply, PeerError>> {
         Box::pin(async move {
-            peers::strangers::check_request(&self.parts.routing, &from, &request)?;
+            peers::strangers::check_request(&self.parts, &from, &request)?;
             if from.node != self.parts.me {
                 self.parts.health.on_call();
             }

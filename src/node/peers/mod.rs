@@ -4,4 +4,5 @@
 pub(crate) mod callers;
 pub mod gossip;
 pub mod monitor;
+mod outdated;
 pub(crate) mod strangers;

@@ -10,6 +10,7 @@ use a3_protocol::peers::health_view::ClusterHealthView;
 use a3_types::{Degradation, Member, NodeNum};
 use tokio::time::{Instant, sleep};
 
+use super::outdated;
 use crate::parts::NodeParts;
 use crate::shared::event_log::EventKind;
 
@@ -48,6 +49,10 @@ pub(crate) async fn run(parts: NodeParts) {
         let measures = measure(&parts, members);
 
         let peers = || members.iter().map(|member| member.node).filter(|node| *node != parts.me);
+        for node in peers() {
+            outdated::check_release(&parts, node);
+        }
+
         let reachable: Vec<NodeNum> = peers().filter(|n| parts.health.is_reachable(*n)).collect();
         let mut reports: BTreeMap<_, _> = reachable
             .iter()
@@ -56,9 +61,6 @@ pub(crate) async fn run(parts: NodeParts) {
         reports.insert(parts.me, diagnosis.report(&measures, started_at.elapsed()));
 
         let mut health_view = ClusterHealthView::from_reports(parts.me, reports);
-        for info in peers().filter_map(|node| parts.directory.info(node)) {
-            health_view.note_release(&info.program);
-        }
         for node in peers() {
             health_view.note_distance(parts.health.round_trip(node).best_ms());
         }

@@ -51,6 +51,8 @@ struct PeerEntry {
     liveness: Option<Liveness>,
     /// When gossip stopped reporting the peer as alive.
     missing_since: Option<Instant>,
+    /// Whether the peer's release is too old to exchange data with this node.
+    is_outdated: bool,
 }
 
 impl PeerHealthTable {
@@ -77,7 +79,23 @@ impl PeerHealthTable {
         if !self.peers.is_connected(node) {
             return Reachability::Disconnected;
         }
-        self.with_peer(node, PeerHealth::reachability)
+
+        match self.entries.lock().get(&node) {
+            Some(entry) if entry.is_outdated => Reachability::Disconnected,
+            Some(entry) => entry.health.reachability(),
+            None => PeerHealth::default().reachability(),
+        }
+    }
+
+    pub(crate) fn is_outdated(&self, node: NodeNum) -> bool {
+        self.entries.lock().get(&node).is_some_and(|entry| entry.is_outdated)
+    }
+
+    /// Notes whether the peer's release is too old. Returns whether that has changed.
+    pub(crate) fn set_outdated(&self, node: NodeNum, is_outdated: bool) -> bool {
+        let mut entries = self.entries.lock();
+        let entry = entries.entry(node).or_default();
+        std::mem::replace(&mut entry.is_outdated, is_outdated) != is_outdated
     }
 
     fn with_peer<T>(&self, node: NodeNum, read: impl FnOnce(&PeerHealth) -> T) -> T {
