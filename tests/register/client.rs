@@ -8,7 +8,7 @@ use a3_protocol::peers::median_clock::MedianTime;
 use a3_protocol::quorum::{
     QuorumState, Reachability, ReadMachine, ReadToSend, WriteMachine, WriteState, WriteToSend,
 };
-use a3_protocol::register::{ProposerMachine, ProposerStep};
+use a3_protocol::register::{BatchContext, ProposerMachine, ProposerStep};
 use a3_protocol::topology::ring::Placement;
 use a3_types::{
     Addition, Ballot, Condition, Content, Edit, EntityTags, Hlc, IdempotencyId, Key, Level,
@@ -196,8 +196,13 @@ impl Client {
         };
 
         let placement = Arc::clone(&self.placement);
-        let machine =
-            ProposerMachine::new(placement, key(), proposals, Version::default(), Some(1));
+        let context = BatchContext {
+            proposer: NodeNum(1),
+            started_at: Hlc::ZERO,
+            base_version: Version::default(),
+            result_retention_ms: 1,
+        };
+        let machine = ProposerMachine::new(placement, key(), proposals, context);
         self.phase = Phase::Pausing(Box::new(machine));
         self.prepare(clock)
     }

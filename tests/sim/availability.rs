@@ -191,19 +191,16 @@ impl Prober<'_> {
     /// Writes each key with an `Idempotency-Key`, and then writes a newer value.
     async fn prepare_retries(&mut self) {
         for key in self.world.keys() {
-            if let Some(name) = self.world.new_idempotency_key(key) {
-                let conditional = Conditional {
-                    precondition: Precondition::Unconditional,
-                    idempotency: Some(name),
-                };
-                let action = Action::Put(self.text());
-                self.world.remember(Request {
-                    key: key.clone(),
-                    level: Level::Linearizable,
-                    action,
-                    conditional: Some(conditional),
-                });
-            }
+            let name = self.world.new_idempotency_key(key);
+            let conditional =
+                Conditional { precondition: Precondition::Unconditional, idempotency: Some(name) };
+            let action = Action::Put(self.text());
+            self.world.remember(Request {
+                key: key.clone(),
+                level: Level::Linearizable,
+                action,
+                conditional: Some(conditional),
+            });
             self.retry(key).await;
 
             let put = Request::plain(key.clone(), Level::Quorum, Action::Put(self.text()));

@@ -238,7 +238,7 @@ impl Client {
     fn random_conditional(&self, key: &Key) -> Conditional {
         let random = &self.random;
         let is_idempotent = random.below(3) > 0 || self.world.has_contention();
-        let idempotency = if is_idempotent { self.world.new_idempotency_key(key) } else { None };
+        let idempotency = is_idempotent.then(|| self.world.new_idempotency_key(key));
 
         let precondition = match random.below(12) {
             0..7 => self

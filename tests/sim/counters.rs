@@ -222,9 +222,6 @@ impl Client {
             node.write(Write::Conditional(put)).await
         })
         .await;
-        if let Some(Err(Failure { kind: FailureKind::NotUpgraded, .. })) = response {
-            world.history.count("counters: not upgraded");
-        }
 
         let result = response.map_or(UpdateResult::Unknown, UpdateResult::of);
         world.trace.log(format_args!("{name} of {key:?} at {}: {result:?}", machine.socket));

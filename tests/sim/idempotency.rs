@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use a3_ports::Entropy;
-use a3_types::limits::{RECENT_RESULTS_MAX, RESULT_RETENTION_MS};
+use a3_types::limits::RESULT_RETENTION_MS;
 use a3_types::{FeatureLevel, Key};
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -51,11 +51,10 @@ impl World {
         }
     }
 
-    /// Returns an unused idempotency key. Runs with an upgrade have a limited supply, because nodes
-    /// at feature level 0 retain only the last few results for each key.
-    pub(crate) fn new_idempotency_key(&self, key: &Key) -> Option<String> {
+    /// Returns an unused idempotency key.
+    pub(crate) fn new_idempotency_key(&self, key: &Key) -> String {
         let used = self.idempotent_requests.0.lock().get(key).map_or(0, Vec::len);
-        (used < RECENT_RESULTS_MAX || !self.has_rolling_upgrade()).then(|| format!("i{used}"))
+        format!("i{used}")
     }
 
     pub(crate) fn remember(&self, request: Request) {

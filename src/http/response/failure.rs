@@ -70,7 +70,6 @@ pub(in crate::http) fn failure_problem(
             };
             return rejection_problem(code, &failure);
         }
-        FailureKind::NotUpgraded => return rejection_problem(Code::NotUpgraded, &failure),
         FailureKind::IdempotencyKeyReused => return rejection_problem(Code::KeyReused, &failure),
         FailureKind::VersionsExhausted => return rejection_problem(Code::Exhausted, &failure),
     };

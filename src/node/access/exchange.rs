@@ -136,13 +136,12 @@ impl AccessTokens {
         let is_handed_over = quorum::is_majority(topology, &self.sync_with_all().await)
             && quorum::is_majority(topology, &self.replicate(self.list()).await.replies);
 
-        // Members that run release 0.1.0 cannot store tokens, so there is no point in waiting.
-        if is_handed_over || self.may_have_legacy_members() {
-            return true;
+        if !is_handed_over {
+            tracing::warn!(
+                "the topology change is waiting for a majority to store the access tokens"
+            );
         }
-
-        tracing::warn!("the topology change is waiting for a majority to store the access tokens");
-        false
+        is_handed_over
     }
 
     /// Marks our token list as complete once we have synced with enough members to be sure that we
@@ -197,11 +196,7 @@ impl AccessTokens {
     async fn sync_with(&self, node: NodeNum, timeout: Duration) -> Result<bool, PeerError> {
         let digest = self.state.lock().list.digest();
         let request = PeerRequest::Access { digest, list: Bytes::new(), partial: false };
-        let (list, is_reliable) = match self.exchange_with_member(node, request, timeout).await {
-            // Release 0.1.0 does not support this request, but it has no revocations either.
-            Err(PeerError::Protocol(_)) if self.may_have_legacy_members() => return Ok(true),
-            reply => reply?,
-        };
+        let (list, is_reliable) = self.exchange_with_member(node, request, timeout).await?;
         if list.is_empty() {
             return Ok(is_reliable);
         }
@@ -216,10 +211,6 @@ impl AccessTokens {
         }
         let _ = self.save().await;
         Ok(is_reliable)
-    }
-
-    fn may_have_legacy_members(&self) -> bool {
-        self.parts.routing.topology().is_some_and(|topology| topology.features.is_default())
     }
 
     /// Sends `entries` to all members for storage. If a member has a different version of an entry,

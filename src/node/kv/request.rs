@@ -163,11 +163,6 @@ pub enum FailureKind {
     /// The update cannot be applied to the current value, which expires at `expires_at_ms`.
     #[error("{error}")]
     Unfit { error: UpdateError, expires_at_ms: Option<u64> },
-    #[error(
-        "increments, merges and ttl=keep require all members to be upgraded; a3 status -o wide \
-         lists their versions"
-    )]
-    NotUpgraded,
     /// The counter of conditional writes in the key's version has reached its maximum.
     #[error(
         "the key has had too many conditional writes since its last unconditional write; PUT the \

@@ -36,5 +36,5 @@ mod expiry_tests;
 mod testing;
 
 pub use acceptor::{accept, prepare};
-pub use proposer::{ProposerMachine, ProposerStep};
+pub use proposer::{BatchContext, ProposerMachine, ProposerStep};
 pub use results::look_up_results;

@@ -14,16 +14,9 @@
 //!   prepare looks in both. The purge keeps the register for just as long.
 //! - The tables contain only results from chosen states.
 //! - When a limit is reached, new requests are rejected, so no result is forgotten early.
-//!
-//! Until the cluster has
-//! [`FeatureLevel::TIMED_RESULT_RETENTION`](a3_types::FeatureLevel::TIMED_RESULT_RETENTION),
-//! results have no expiry time, and older nodes cannot store the overflow. Failed conditions are
-//! then evicted first, because retrying one cannot apply a write twice.
 
 use a3_types::limits::{RECENT_RESULTS_MAX, REGISTER_RESULTS_MAX, STORED_RESULTS_MAX};
-use a3_types::{
-    Accepted, FoundResults, Hlc, IdempotencyHistory, IdempotencyRecord, IdempotentResult, Promise,
-};
+use a3_types::{Accepted, FoundResults, Hlc, IdempotencyHistory, IdempotencyRecord, Promise};
 
 use super::promised_state::PromisedState;
 
@@ -84,17 +77,7 @@ impl<'s, 'a> ResultHistoryBuilder<'s, 'a> {
 
     pub(super) fn finish(self) -> IdempotencyHistory {
         let mut entries = self.state.recent_results().entries().to_vec();
-        let mut surplus =
-            (entries.len() + self.new_results.len()).saturating_sub(RECENT_RESULTS_MAX);
-
-        // Among the results without an expiry time, evict those of failed conditions first. Such a
-        // request wrote nothing, so retrying it cannot apply a write twice.
-        entries.retain(|result| {
-            let is_failed_condition = result.answer == IdempotentResult::ConditionFailed;
-            let evict = surplus > 0 && is_failed_condition && result.until_ms == 0;
-            surplus -= usize::from(evict);
-            !evict
-        });
+        let surplus = (entries.len() + self.new_results.len()).saturating_sub(RECENT_RESULTS_MAX);
 
         // Always keep the newest results. Keep older ones until they have expired or a majority of
         // the replicas have stored them outside the register.
@@ -123,7 +106,7 @@ impl<'s, 'a> ResultHistoryBuilder<'s, 'a> {
 
 #[cfg(test)]
 mod tests {
-    use a3_types::{Ballot, Floor, IdempotencyId, NodeNum, OpId, Version};
+    use a3_types::{Ballot, Floor, IdempotencyId, IdempotentResult, NodeNum, OpId, Version};
 
     use super::*;
     use crate::quorum::testing::{all_up, placement};

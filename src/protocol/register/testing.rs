@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use uuid::Uuid;
 
-use super::proposer::{ProposerMachine, ProposerStep};
+use super::proposer::{BatchContext, ProposerMachine, ProposerStep};
 use super::{accept, look_up_results, prepare};
 use crate::peers::median_clock::MedianTime;
 use crate::quorum::testing::all_up;
@@ -223,13 +223,25 @@ impl Replicas {
     }
 }
 
-/// Returns a proposer for one operation, in a cluster that keeps only the most recent results.
+pub(super) const RETENTION_MS: u64 = 1_000;
+pub(super) const STARTED_AT: Hlc = Hlc(5);
+
+pub(super) fn batch_context(base_version: Version) -> BatchContext {
+    BatchContext {
+        proposer: NodeNum(1),
+        started_at: STARTED_AT,
+        base_version,
+        result_retention_ms: RETENTION_MS,
+    }
+}
+
+/// Returns a proposer for one operation.
 pub(super) fn machine_of(
     placement: Arc<Placement>,
     proposal: Proposal,
     base: Version,
 ) -> ProposerMachine {
-    ProposerMachine::new(placement, key(), vec![proposal], base, None)
+    ProposerMachine::new(placement, key(), vec![proposal], batch_context(base))
 }
 
 pub(super) fn describe_accept(accepted: &Accepted) -> String {

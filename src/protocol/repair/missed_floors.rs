@@ -13,23 +13,20 @@
 //! Until it has the floor, the replica also stops expiring values.
 //!
 //! Invariants:
-//! - A replica that has a floor also has the records that it covers. Older releases violate this,
-//!   so the rule applies only once the cluster's feature level is high enough.
+//! - A replica that has a floor also has the records that it covers.
 //! - A member that is gaining a slot has not missed anything. No quorum relies on it alone, and it
 //!   receives the floor when it catches up.
 
 use std::collections::BTreeMap;
 
-use a3_types::{
-    DiskReport, Epoch, FeatureLevel, Hlc, InstanceId, NodeNum, Slot, SlotFloor, SlotSet, Topology,
-};
+use a3_types::{DiskReport, Epoch, Hlc, InstanceId, NodeNum, Slot, SlotFloor, SlotSet, Topology};
 
 use super::rollback::TRACKED_INSTANCES_MAX;
 
 /// Whether a replica has missed the purge that raised the slot's floor to `floor`. `own` is that
 /// replica's purge state.
-pub fn has_missed_purge(topology: &Topology, own: &SlotFloor, floor: Hlc) -> bool {
-    topology.features >= FeatureLevel::DISK_REPORTS && own.sealed.max(own.floor.written) < floor
+pub fn has_missed_purge(own: &SlotFloor, floor: Hlc) -> bool {
+    own.sealed.max(own.floor.written) < floor
 }
 
 /// Whether the node has owned the slot since before any pending change.
@@ -77,7 +74,7 @@ impl ReportedFloors {
         for (instance, (epoch, floors)) in &self.0 {
             let member = topology.members.iter().find(|member| member.instance == *instance);
             for (slot, floor) in floors {
-                if !has_missed_purge(topology, &own(*slot), *floor) {
+                if !has_missed_purge(&own(*slot), *floor) {
                     continue;
                 }
 
@@ -135,14 +132,9 @@ mod tests {
         let sealed = |at| SlotFloor { sealed: Hlc(at), ..SlotFloor::default() };
         let floor = Floor { written: FLOOR, ..Floor::default() };
         let transferred = SlotFloor { floor, ..SlotFloor::default() };
-        let topology = initial_topology(3, 3);
 
-        let found = [sealed(49), sealed(50), transferred]
-            .map(|own| has_missed_purge(&topology, &own, FLOOR));
+        let found = [sealed(49), sealed(50), transferred].map(|own| has_missed_purge(&own, FLOOR));
         assert_eq!(found, [true, false, false]);
-
-        let mixed = Topology { features: FeatureLevel::default(), ..topology };
-        assert!(!has_missed_purge(&mixed, &sealed(49), FLOOR));
     }
 
     #[test]

@@ -10,7 +10,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// A feature level, which includes all lower ones. Releases up to 0.2.0 support only level 0.
+/// A feature level, which includes all lower ones. Data of releases up to 0.2.0 is at level 0.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -18,21 +18,10 @@ use serde::{Deserialize, Serialize};
 pub struct FeatureLevel(pub u32);
 
 impl FeatureLevel {
-    /// The results of requests with an `Idempotency-Key` are kept for a fixed time.
-    pub const TIMED_RESULT_RETENTION: Self = Self(1);
-    /// Members exchange reports that let them detect a rolled-back disk or a missed purge.
-    pub const DISK_REPORTS: Self = Self(1);
     /// The topology lists the slots that may have lost writes.
     pub const DATA_LOSSES: Self = Self(1);
-    /// Tombstones can be purged even while the hybrid logical clock is ahead of the wall clock.
-    /// This is unsafe with older nodes, because they give imported tombstones a wall-clock
-    /// timestamp, which could fall below the purge floor.
-    pub const PURGE_WITH_CLOCK_AHEAD: Self = Self(1);
-    /// Atomic updates such as increments and merges are supported. A result stored under an
-    /// idempotency key may include a counter's value.
-    pub const ATOMIC_UPDATES: Self = Self(1);
     /// The highest level that this release supports.
-    pub const SUPPORTED: Self = Self::TIMED_RESULT_RETENTION;
+    pub const SUPPORTED: Self = Self::DATA_LOSSES;
 
     /// Returns this level, or the limit if that is lower.
     #[must_use]

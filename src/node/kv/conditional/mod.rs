@@ -46,11 +46,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use a3_ports::{PeerError, PeerReply};
-use a3_protocol::topology::ring::{Placement, Ring};
+use a3_protocol::topology::ring::Placement;
 use a3_types::limits::SMALL_VALUE_BYTES_MAX;
-use a3_types::{
-    Condition, Degradation, Edit, FeatureLevel, Level, OpId, Proposal, ReplyError, Update, Verdict,
-};
+use a3_types::{Condition, Degradation, Level, OpId, Proposal, ReplyError, Verdict};
 use tokio::sync::Semaphore;
 
 use super::coordinator::Coordinator;
@@ -131,18 +129,6 @@ impl ConditionalWrites {
         Proposal { key, condition, edit, op: OpId(self.parts.entropy.uuid()), idempotency }
     }
 
-    /// Returns the current ring, or fails if some members may still run an older release that would
-    /// misinterpret the proposal.
-    fn ring_for(&self, proposal: &Proposal) -> Result<Arc<Ring>, Failure> {
-        let ring = self.parts.ring_for(Level::Linearizable).map_err(Failure::not_applied)?;
-        if ring.topology().features < required_features(&proposal.edit) {
-            return Err(
-                Failure::unsent(FailureKind::NotUpgraded, Level::Linearizable).not_applied()
-            );
-        }
-        Ok(ring)
-    }
-
     /// Proposes an operation that another node forwarded.
     ///
     /// # Errors
@@ -179,19 +165,6 @@ impl ConditionalWrites {
             steps: steps.unwrap_or_default(),
             followers: Vec::new(),
         })
-    }
-}
-
-/// Returns the feature level at which every member understands an edit. A new kind of edit needs a
-/// new level.
-fn required_features(edit: &Edit) -> FeatureLevel {
-    match edit {
-        Edit::Write(_) | Edit::Touch { .. } => FeatureLevel::default(),
-        Edit::Update { update, .. } => match update {
-            Update::Replace { .. } | Update::Add(_) | Update::Merge { .. } => {
-                FeatureLevel::ATOMIC_UPDATES
-            }
-        },
     }
 }
 

@@ -317,6 +317,7 @@ impl Drop for QueueTicket<'_> {
 
 #[cfg(test)]
 mod tests {
+    use a3_protocol::register::BatchContext;
     use a3_protocol::topology::ring::Placement;
     use a3_types::{Condition, Edit, Hlc, NewContent, NodeNum, OpId, Version};
     use futures_util::future::join_all;
@@ -339,7 +340,13 @@ mod tests {
     fn next_batch(queue: &ProposalQueue) -> Option<ProposalBatch> {
         let write_sets = [[NodeNum(1)].into_iter().collect()].into_iter().collect();
         let placement = Arc::new(Placement { write_sets, ..Placement::default() });
-        let machine = |all| ProposerMachine::new(placement, key(), all, Version::default(), None);
+        let context = BatchContext {
+            proposer: NodeNum(1),
+            started_at: Hlc::ZERO,
+            base_version: Version::default(),
+            result_retention_ms: 1,
+        };
+        let machine = |all| ProposerMachine::new(placement, key(), all, context);
         queue.next_batch(&key(), 3, machine)
     }
 

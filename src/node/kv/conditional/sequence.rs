@@ -32,8 +32,9 @@ impl ConditionalWrites {
     ) -> Vec<Result<Receipt, Failure>> {
         let started_at = self.coordinator.begin_operation();
         let proposals: Vec<_> = puts.iter().map(|put| self.new_proposal(put.clone())).collect();
-        let Some(ring) = self.ring_for_all(&proposals) else { return Vec::new() };
-        let placement = ring.placement(ring.token(&proposals[0].key).slot());
+        let Some(first) = puts.first() else { return Vec::new() };
+        let Ok(ring) = self.parts.ring_for(Level::Linearizable) else { return Vec::new() };
+        let placement = ring.placement(ring.token(&first.key).slot());
 
         let mut verdicts = match self.proposers(&placement.home_replicas()).first() {
             Some(&to) if to != self.parts.me => {
@@ -82,12 +83,6 @@ impl ConditionalWrites {
             steps: Vec::new(),
             followers: verdicts.collect(),
         })
-    }
-
-    /// Returns the ring, or `None` if `proposals` is empty or contains an operation that some
-    /// member's release does not support.
-    fn ring_for_all(&self, proposals: &[Proposal]) -> Option<Arc<Ring>> {
-        proposals.iter().map(|proposal| self.ring_for(proposal).ok()).reduce(Option::and)?
     }
 
     async fn forward_sequence(
@@ -155,8 +150,8 @@ impl ConditionalWrites {
         mut proposals: Vec<Proposal>,
         timing: Timing,
     ) -> Vec<Verdict> {
-        let Some(ring) = self.ring_for_all(&proposals) else { return Vec::new() };
-        let key = proposals[0].key.clone();
+        let Some(key) = proposals.first().map(|first| first.key.clone()) else { return Vec::new() };
+        let Ok(ring) = self.parts.ring_for(Level::Linearizable) else { return Vec::new() };
         let deadline = timing.deadline;
         if self.coordinator.check_clock(&ring, &key, Level::Linearizable, deadline).await.is_err() {
             return Vec::new();

@@ -7,16 +7,13 @@
 //!
 //! These observations are kept in memory only, so after a restart the affected tombstones have to
 //! wait for another `GC_GRACE`.
-//!
-//! This method needs feature level 1, because older members date imported tombstones by their wall
-//! clock.
 
 use std::time::Duration;
 
 use a3_protocol::peers::timeline::ClockHistory;
 use a3_protocol::repair::purge::{RegisterRetention, seal_age_ms};
 use a3_protocol::topology::ring::Ring;
-use a3_types::{FeatureLevel, Hlc, PurgeReply, PurgeStep, SlotSet};
+use a3_types::{Hlc, PurgeReply, PurgeStep, SlotSet};
 use futures_util::future::join_all;
 use tokio::time::Instant;
 
@@ -71,7 +68,6 @@ impl Purge {
         let topology = ring.topology();
         let ahead_ms = clock.last().ms().saturating_sub(clock.median_time().earlier.ms());
         if Duration::from_millis(ahead_ms) <= self.attempt_interval()
-            || topology.features < FeatureLevel::PURGE_WITH_CLOCK_AHEAD
             || !topology.members.iter().all(|member| self.parts.health.is_reachable(member.node))
         {
             return;

@@ -32,9 +32,7 @@ use a3_ports::metrics::{self, Counter, Gauge};
 use a3_ports::{PeerError, PeerReply, PeerRequest};
 use a3_protocol::repair::purge::ReplicatedFloors;
 use a3_protocol::topology::ring::Ring;
-use a3_types::{
-    DropRequest, Epoch, FeatureLevel, NodeNum, PurgeReply, PurgeStatus, PurgeStep, Slot,
-};
+use a3_types::{DropRequest, Epoch, NodeNum, PurgeReply, PurgeStatus, PurgeStep, Slot};
 use parking_lot::Mutex;
 use tokio::sync::Mutex as AsyncMutex;
 use tokio::time::{Instant, sleep_until};
@@ -198,16 +196,6 @@ impl Purge {
         if self.parts.clock.excessive_wall_skew_ms().is_some() {
             // With a fast clock, the purge cutoff could lie in the future and block current writes.
             return Some("its clock is wrong".to_owned());
-        }
-
-        if let Some(ahead_ms) = self.parts.clock.excessive_hlc_lead_ms()
-            && self.parts.routing.topology()?.features < FeatureLevel::PURGE_WITH_CLOCK_AHEAD
-        {
-            let ahead_s = ahead_ms / 1000;
-            return Some(format!(
-                "its timestamps are {ahead_s} s in the future because a clock was wrong; the purge \
-                 is paused until all members are upgraded"
-            ));
         }
 
         self.parts.routing.is_rebuilding().then(|| "it is being rebuilt".to_owned())

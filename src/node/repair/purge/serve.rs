@@ -130,7 +130,7 @@ impl Purge {
         }
 
         let is_missed = |(slot, floor): &(Slot, Floor)| {
-            has_missed_purge(ring.topology(), &self.parts.store.floor(*slot), floor.written)
+            has_missed_purge(&self.parts.store.floor(*slot), floor.written)
         };
         if matches!(step, PurgeStep::Raise { floors } if floors.iter().any(is_missed)) {
             self.parts.missed.floors_needed.notify_one();

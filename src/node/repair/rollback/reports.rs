@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering;
 
 use a3_ports::{PeerReply, PeerRequest};
 use a3_protocol::repair::missed_floors::is_established_replica;
-use a3_types::{DiskReport, FeatureLevel, Hlc, NodeNum, Slot, Topology};
+use a3_types::{DiskReport, Hlc, NodeNum, Slot, Topology};
 use futures_util::future::join_all;
 use tokio::time::sleep;
 
@@ -92,10 +92,7 @@ impl RollbackDetector {
     }
 
     async fn report_to_members(&self) {
-        let topology = self.parts.routing.ring().map(|ring| Arc::clone(ring.topology()));
-        let Some(topology) = topology.filter(|t| t.features >= FeatureLevel::DISK_REPORTS) else {
-            return;
-        };
+        let Some(topology) = self.parts.routing.topology() else { return };
 
         let mut remaining: BTreeSet<NodeNum> = topology.members.iter().map(|m| m.node).collect();
         remaining.remove(&self.identity.node);

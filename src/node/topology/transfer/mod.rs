@@ -328,7 +328,7 @@ impl SlotTransfer {
                 // cheap, because most rows are already here.
                 FetchStep::Fetch => {
                     pending.floor = existing.floor;
-                    self.store_floor(ring, slot, pending.floor, &existing).await?;
+                    self.store_floor(slot, pending.floor, &existing).await?;
                     return Ok(false);
                 }
             }
@@ -420,7 +420,7 @@ impl SlotTransfer {
         existing: &mut ExistingRows,
     ) -> Result<(), FetchError> {
         let floor = self.fetch_rows(ring, slot, source, existing).await?;
-        self.store_floor(ring, slot, floor, existing).await.map_err(FetchError::Store)
+        self.store_floor(slot, floor, existing).await.map_err(FetchError::Store)
     }
 
     /// Stores the purge floor that a source replica reported. Does nothing if we already owned the
@@ -428,13 +428,12 @@ impl SlotTransfer {
     /// module handles that case.
     async fn store_floor(
         &self,
-        ring: &Ring,
         slot: Slot,
         floor: Floor,
         existing: &ExistingRows,
     ) -> Result<(), StoreError> {
         let store = &self.parts.store;
-        let is_missed = has_missed_purge(ring.topology(), &store.floor(slot), floor.written);
+        let is_missed = has_missed_purge(&store.floor(slot), floor.written);
         if floor == Floor::default() || (existing.was_already_replica && is_missed) {
             return Ok(());
         }

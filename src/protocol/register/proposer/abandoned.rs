@@ -16,14 +16,6 @@ use super::ProposerMachine;
 use crate::register::promised_state::PromisedState;
 
 impl ProposerMachine {
-    /// Sets when the batch began. All clients of timely operations were still waiting then, so
-    /// whatever they write after leaving has a later timestamp, provided that its coordinator has
-    /// heard from this node lately or has a correct clock.
-    #[must_use]
-    pub fn with_start_time(self, started_at: Hlc) -> Self {
-        Self { started_at, ..self }
-    }
-
     /// Notes that nobody is waiting for an operation's verdict anymore.
     pub fn abandon_operation(&mut self, index: usize) {
         self.abandoned_operations.insert(index);
@@ -44,7 +36,7 @@ impl ProposerMachine {
 
         let was_written_after = |time| state.base_record().is_some_and(|base| base.written > time);
         let Some(&sent_at) = self.late_operations.get(&index) else {
-            return was_written_after(self.started_at);
+            return was_written_after(self.context.started_at);
         };
 
         // The client's next write may have arrived first, and be part of this batch.

@@ -30,8 +30,7 @@ impl ProposerMachine {
         let base_version = current_record.as_ref().map(|record| record.version);
 
         let ttl_from = *self.ttl_starts_at.get_or_insert(now.later);
-        let until_ms =
-            self.result_retention_ms.map_or(0, |retention_ms| now.later.ms() + retention_ms);
+        let until_ms = now.later.ms() + self.context.result_retention_ms;
         let mut results = ResultHistoryBuilder::new(state, now.earlier);
         let mut capacity_left = results.capacity_left();
 
@@ -122,8 +121,9 @@ impl ProposerMachine {
         };
 
         // The new version must exceed any that the key has had, even a purged or lost one.
-        let previous =
-            current.as_ref().map_or(state.floor_version.max(self.base_version), |r| r.version);
+        let previous = current
+            .as_ref()
+            .map_or(state.floor_version.max(self.context.base_version), |r| r.version);
         let previous = previous.max(self.base_version_after_data_loss);
         let Some(version) = previous.next_conditional() else { return Verdict::VersionsExhausted };
 

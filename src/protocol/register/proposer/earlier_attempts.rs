@@ -69,8 +69,7 @@ impl ProposerMachine {
     /// consult.
     pub(super) fn is_outcome_unknown(&self, index: usize, state: &PromisedState<'_>) -> bool {
         let Some(first) = self.first_proposed_in(index) else { return false };
-        let result_is_retained =
-            self.proposals[index].idempotency.is_some() && self.result_retention_ms.is_some();
+        let result_is_retained = self.proposals[index].idempotency.is_some();
         state.floor_ballot > first
             || (!result_is_retained && state.accepted.is_some_and(|a| a.ballot > first))
     }

@@ -40,7 +40,6 @@ impl ProposerMachine {
     }
 
     fn stores_all_results(&self) -> bool {
-        self.result_retention_ms.is_some()
-            && self.proposals.iter().all(|proposal| proposal.idempotency.is_some())
+        self.proposals.iter().all(|proposal| proposal.idempotency.is_some())
     }
 }

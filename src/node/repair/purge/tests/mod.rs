@@ -289,28 +289,6 @@ async fn purge_reports_no_blocking_member_without_tombstones() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn floor_is_not_raised_while_the_hybrid_clock_is_ahead_before_the_upgrade() {
-    let cluster = cluster(3);
-    let old =
-        Arc::new(Topology { features: FeatureLevel::default(), ..(*topology(2, 3, 3)).clone() });
-    for node in [ONE, TWO, THREE] {
-        cluster.driver(node).parts.routing.install(Arc::clone(&old));
-    }
-    cluster.delete(&[ONE, TWO, THREE], "k");
-    cluster.driver(ONE).parts.clock.follow_peer_clock(Hlc::from_ms(NOW_MS + 3 * HOUR_MS), NOW_MS);
-
-    let reason = "its timestamps are 7200 s in the future because a clock was wrong; the purge is \
-               paused until all members are upgraded";
-    assert_eq!(cluster.attempt_after(HOUR_MS).await, blocked_by(ONE, reason));
-    assert_eq!(cluster.floors(), [SlotFloor::default(); 3]);
-
-    cluster.wall.advance(2 * HOUR_MS);
-    assert_eq!(cluster.attempt_after(0).await, []);
-    assert_eq!(cluster.attempt_after(HOUR_MS).await, []);
-    assert!(cluster.floors()[0].floor.written.ms() >= NOW_MS);
-}
-
-#[tokio::test(start_paused = true)]
 async fn future_tombstone_is_purged_a_grace_period_after_all_members_passed_it() {
     let cluster = cluster(3);
     let all = [ONE, TWO, THREE];

@@ -2,8 +2,6 @@
 
 use super::*;
 
-const STARTED_AT: Hlc = Hlc(5);
-
 #[test]
 fn abandoned_operation_is_skipped_only_if_the_key_was_written_since_its_batch_began() {
     for (is_abandoned, row, expected) in [
@@ -12,7 +10,7 @@ fn abandoned_operation_is_skipped_only_if_the_key_was_written_since_its_batch_be
         (true, Some(v(6, 0)), "conflict"),
         (false, Some(v(6, 0)), "applied 2 created false"),
     ] {
-        let mut machine = machine(1, Condition::default()).with_start_time(STARTED_AT);
+        let mut machine = machine(1, Condition::default());
         if is_abandoned {
             machine.abandon_operation(0);
         }
@@ -26,7 +24,7 @@ fn abandoned_operation_is_skipped_only_if_the_key_was_written_since_its_batch_be
 #[test]
 fn abandoned_operation_completes_its_own_accepted_state() {
     let mut replicas = Replicas::new(3);
-    let mut machine = machine(1, create()).with_start_time(STARTED_AT);
+    let mut machine = machine(1, create());
     replicas.run(&mut machine, b(10), [ALL, &[1], &[]]);
 
     machine.abandon_operation(0);
@@ -42,7 +40,7 @@ fn late_operation_is_skipped_only_if_it_is_abandoned_and_the_key_was_written_sin
         (true, v(4, 0), "conflict"),
         (false, v(4, 0), "applied 2 created false"),
     ] {
-        let mut machine = machine(1, Condition::default()).with_start_time(STARTED_AT);
+        let mut machine = machine(1, Condition::default());
         machine.mark_late(0, Hlc(3));
         if is_abandoned {
             machine.abandon_operation(0);
@@ -67,8 +65,7 @@ fn late_operation_does_not_follow_its_successor_in_one_batch() {
             placement(&[ALL], &[]),
             key(),
             proposals,
-            Version::default(),
-            None,
+            batch_context(Version::default()),
         );
         if let Some(sent_at) = first_sent_at {
             machine.mark_late(0, Hlc(sent_at));

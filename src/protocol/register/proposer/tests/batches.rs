@@ -5,26 +5,26 @@ use a3_types::{Addition, MergePatch, Update};
 
 use super::*;
 
-const RETENTION_MS: u64 = 1_000;
-
 fn idempotent(name: u128, condition: Condition) -> Proposal {
     let idempotency = Some(IdempotencyId { key: name, request: name });
     Proposal { idempotency, ..proposal(name as u8, condition) }
 }
 
-fn batch(
-    proposals: impl IntoIterator<Item = Proposal>,
-    retention_ms: Option<u64>,
-) -> ProposerMachine {
+fn batch(proposals: impl IntoIterator<Item = Proposal>) -> ProposerMachine {
     let proposals = proposals.into_iter().collect();
-    ProposerMachine::new(placement(&[ALL], &[]), key(), proposals, Version::default(), retention_ms)
+    ProposerMachine::new(
+        placement(&[ALL], &[]),
+        key(),
+        proposals,
+        batch_context(Version::default()),
+    )
 }
 
 #[test]
 fn version_after_data_loss_exceeds_both_the_base_version_and_the_stored_one() {
     let base = v(8, 0);
     for (row, next) in [(None, v(8, 2)), (Some(v(5, 2)), v(8, 2)), (Some(v(9, 0)), v(9, 2))] {
-        let mut machine = batch([proposal(1, Condition::default())], None);
+        let mut machine = batch([proposal(1, Condition::default())]);
         machine.start_versions_above(base);
         let verdict =
             single_verdict(Replicas::holding([row; 3]).run(&mut machine, b(10), [ALL; 3]));
@@ -38,25 +38,20 @@ fn version_after_data_loss_exceeds_both_the_base_version_and_the_stored_one() {
 /// Runs a series of proposers with increasing ballots against the same replicas.
 struct History {
     replicas: Replicas,
-    retention_ms: Option<u64>,
     ballot: u64,
 }
 
 impl History {
     /// Request 1 has created the key.
-    fn new(retention_ms: Option<u64>) -> Self {
-        let mut history = Self { replicas: Replicas::new(3), retention_ms, ballot: 0 };
+    fn new() -> Self {
+        let mut history = Self { replicas: Replicas::new(3), ballot: 0 };
         assert_eq!(history.create(1, EVERYWHERE), "applied 2 created true");
         history
     }
 
     fn run(&mut self, proposal: Proposal, heard: [&[u16]; 3]) -> String {
         self.ballot += 10;
-        outcome(&self.replicas.run(
-            &mut batch([proposal], self.retention_ms),
-            b(self.ballot),
-            heard,
-        ))
+        outcome(&self.replicas.run(&mut batch([proposal]), b(self.ballot), heard))
     }
 
     fn create(&mut self, name: u128, heard: [&[u16]; 3]) -> String {
@@ -80,7 +75,7 @@ fn operations_of_a_ballot_take_effect_in_order() {
     ];
 
     assert_eq!(
-        outcomes(&mut replicas, &mut batch(proposals, Some(RETENTION_MS)), &[(10, EVERYWHERE)]),
+        outcomes(&mut replicas, &mut batch(proposals), &[(10, EVERYWHERE)]),
         ["failed of None; applied 2 created true; failed of Some(2); applied 2 created true; \
           applied 4 created false"]
     );
@@ -91,7 +86,7 @@ fn operations_of_a_ballot_take_effect_in_order() {
 fn only_writes_without_a_result_become_unknown() {
     let mut replicas = Replicas::new(3);
     let proposals = [proposal(1, create()), idempotent(2, replace()), proposal(3, create())];
-    let mut mine = batch(proposals, Some(RETENTION_MS));
+    let mut mine = batch(proposals);
     outcomes(&mut replicas, &mut mine, &[(10, [ALL, &[1], &[]])]);
     let mut unseen = (replicas.clone(), mine.clone());
 
@@ -111,7 +106,7 @@ fn only_writes_without_a_result_become_unknown() {
 #[test]
 fn withdrawn_operation_is_never_written() {
     let mut replicas = Replicas::new(3);
-    let mut mine = batch([proposal(1, create()), proposal(2, create())], None);
+    let mut mine = batch([proposal(1, create()), proposal(2, create())]);
     assert!(matches!(mine.withdraw(0), Verdict::Unavailable { .. }));
     let results = outcomes(&mut replicas, &mut mine, &[(10, EVERYWHERE)]);
     assert_eq!(results, ["conflict; applied 2 created true"]);
@@ -119,7 +114,7 @@ fn withdrawn_operation_is_never_written() {
 
 #[test]
 fn result_is_kept_until_it_expires_however_many_follow() {
-    let mut history = History::new(Some(RETENTION_MS));
+    let mut history = History::new();
     for name in 2..100 {
         history.create(name, EVERYWHERE);
     }
@@ -138,7 +133,7 @@ fn result_is_kept_until_it_expires_however_many_follow() {
 
 #[test]
 fn result_stays_in_the_register_until_a_majority_has_stored_it() {
-    let mut history = History::new(Some(RETENTION_MS));
+    let mut history = History::new();
     for name in 2..20 {
         history.create(name, [ALL, ALL, &[1]]);
     }
@@ -151,7 +146,7 @@ fn result_stays_in_the_register_until_a_majority_has_stored_it() {
 
 #[test]
 fn new_requests_are_rejected_at_the_limits() {
-    let mut history = History::new(Some(RETENTION_MS));
+    let mut history = History::new();
     for name in 2..=REGISTER_RESULTS_MAX as u128 {
         history.create(name, [ALL, ALL, &[]]);
     }
@@ -163,18 +158,6 @@ fn new_requests_are_rejected_at_the_limits() {
     assert_eq!(history.create(1_001, EVERYWHERE), "unavailable");
     assert_eq!(history.create(1, EVERYWHERE), "applied 2 created true");
     assert_eq!(history.run(proposal(1, replace()), EVERYWHERE), "applied 4 created false");
-}
-
-#[test]
-fn failed_conditions_are_evicted_first_in_a_cluster_with_older_nodes() {
-    let mut history = History::new(None);
-    for name in 2..100 {
-        history.create(name, EVERYWHERE);
-        assert!(history.in_register() <= RECENT_RESULTS_MAX);
-    }
-
-    assert_eq!(history.create(1, EVERYWHERE), "applied 2 created true");
-    assert_eq!(history.create(99, EVERYWHERE), "failed before of Some(2)");
 }
 
 // ----------------------------------------------------------------------------------------- updates
@@ -193,11 +176,7 @@ fn add(name: u128, amount: i64) -> Proposal {
 
 /// Runs one ballot that every replica hears.
 fn decide(replicas: &mut Replicas, ballot: u64, proposals: &[Proposal]) -> String {
-    outcome(&replicas.run(
-        &mut batch(proposals.to_vec(), Some(RETENTION_MS)),
-        b(ballot),
-        EVERYWHERE,
-    ))
+    outcome(&replicas.run(&mut batch(proposals.to_vec()), b(ballot), EVERYWHERE))
 }
 
 #[test]
@@ -234,8 +213,7 @@ fn rejected_update_is_unknown_while_its_result_may_be_chosen() {
     let mut replicas = Replicas::new(3);
     decide(&mut replicas, 10, &[add(1, 2)]);
 
-    let mut mine =
-        batch([add(2, 1), Proposal { idempotency: None, ..add(3, 1) }], Some(RETENTION_MS));
+    let mut mine = batch([add(2, 1), Proposal { idempotency: None, ..add(3, 1) }]);
     replicas.run(&mut mine, b(20), [ALL, &[1], &[]]);
     assert_eq!([mine.may_have_written(0), mine.may_have_written(1)], [true, false]);
 }
@@ -244,9 +222,9 @@ fn rejected_update_is_unknown_while_its_result_may_be_chosen() {
 fn addition_with_a_lost_accept_gets_the_sum_of_the_chosen_state() {
     for (promising, expected) in [([1, 2], "made 1 as 2"), ([2, 3], "made 2 as 4")] {
         let mut replicas = Replicas::new(3);
-        let mut mine = batch([add(1, 1)], Some(RETENTION_MS));
+        let mut mine = batch([add(1, 1)]);
         replicas.run(&mut mine, b(10), [ALL, &[1], &[]]);
-        replicas.run(&mut batch([add(2, 1)], Some(RETENTION_MS)), b(20), [&promising, ALL, ALL]);
+        replicas.run(&mut batch([add(2, 1)]), b(20), [&promising, ALL, ALL]);
         assert_eq!(outcome(&replicas.run(&mut mine, b(30), EVERYWHERE)), expected);
     }
 }

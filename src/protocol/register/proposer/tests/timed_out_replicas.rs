@@ -26,7 +26,6 @@ fn promised_by(voters: &[u16], mut machine: ProposerMachine) -> ProposerMachine 
 }
 
 fn accepted_by_n1(machine: ProposerMachine) -> ProposerMachine {
-    let machine = ProposerMachine { result_retention_ms: Some(1), ..machine };
     let mut machine = promised_by(&[1, 2], machine);
     reply(&mut machine, 1, ReplicaReply::Accepted);
     machine
