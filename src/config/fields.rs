@@ -109,8 +109,8 @@ impl Config {
         let ttls = self.default_ttls.0.iter().map(|(prefix, ttl)| (prefix, ttl.map(Ttl::ms)));
         let rules = serde_json::json!([ttls.collect::<Vec<_>>(), self.value_limits.0]);
 
-        // If `PREFIX_DISK_MAX` is not set, leave it out, so that the hash matches the one computed
-        // by release 0.3.0, which lacks that setting.
+        // If `PREFIX_DISK_MAX` is not set, leave it out, so that the hash matches that of earlier
+        // releases during an upgrade.
         let rules = if self.watermarks.0.is_empty() {
             rules
         } else {

@@ -3,7 +3,7 @@
 //! tonic copies each message into a per-stream buffer that never shrinks, so sending a huge value
 //! in one message would permanently tie up several times its size for each peer. The first piece
 //! also tells the receiver the value's total length, so the receiver can wait until it has enough
-//! memory. Peers that run an older release are sent whole messages.
+//! memory.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +18,7 @@ use tonic::Status;
 
 use crate::mesh::wire::proto::{self, Piece, reply, request};
 
-/// The gRPC metadata key with which a node advertises that it can receive huge values in pieces.
+/// Release 0.12.0 sends pieces only to a peer that sets this key in a stream's metadata.
 pub(super) const PIECES_HEADER: &str = "a3-pieces";
 const PIECE_BYTES: usize = 256 * 1024;
 /// If a peer stalls in the middle of a value for this long, its share of the memory budget is
@@ -67,14 +67,11 @@ impl SplittableMessage for proto::Replies {
 }
 
 /// Moves the huge values out of `message`, and yields their pieces followed by the message itself.
-pub(super) fn split_into_pieces<M: SplittableMessage>(
-    mut message: M,
-    peer_reads_pieces: bool,
-) -> impl Stream<Item = M> {
+pub(super) fn split_into_pieces<M: SplittableMessage>(mut message: M) -> impl Stream<Item = M> {
     let mut pieces = Vec::new();
     let mut previous_value = Bytes::new();
     for (proto::Record { value, .. }, record) in message.records().zip(0..) {
-        if !peer_reads_pieces || value.len() < HUGE_VALUE_BYTES_MIN {
+        if value.len() < HUGE_VALUE_BYTES_MIN {
             continue;
         }
 
@@ -237,16 +234,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn huge_value_is_divided_only_for_a_peer_that_reads_pieces() {
-        for (reads_pieces, count) in [(true, 6), (false, 1)] {
-            assert_eq!(split_into_pieces(huge(), reads_pieces).count().await, count);
-            let mut joined = Reassembler::for_requests(1)
-                .reassemble(split_into_pieces(huge(), reads_pieces).map(Ok));
-            assert!(joined.next().await.unwrap().unwrap() == huge());
-        }
+    async fn huge_value_is_divided_and_reassembled() {
+        assert_eq!(split_into_pieces(huge()).count().await, 6);
+        let mut joined = Reassembler::for_requests(1).reassemble(split_into_pieces(huge()).map(Ok));
+        assert!(joined.next().await.unwrap().unwrap() == huge());
 
-        let mut incomplete = Reassembler::for_requests(1)
-            .reassemble(split_into_pieces(huge(), true).skip(1).map(Ok));
+        let mut incomplete =
+            Reassembler::for_requests(1).reassemble(split_into_pieces(huge()).skip(1).map(Ok));
         assert!(incomplete.next().await.unwrap().is_err());
     }
 
@@ -254,10 +248,10 @@ mod tests {
     async fn equal_values_of_a_message_travel_once() {
         let mut twice = huge();
         twice.requests.extend(huge().requests);
-        assert_eq!(split_into_pieces(twice.clone(), true).count().await, 7);
+        assert_eq!(split_into_pieces(twice.clone()).count().await, 7);
 
         let mut joined =
-            Reassembler::for_requests(1).reassemble(split_into_pieces(twice.clone(), true).map(Ok));
+            Reassembler::for_requests(1).reassemble(split_into_pieces(twice.clone()).map(Ok));
         assert!(joined.next().await.unwrap().unwrap() == twice);
     }
 
@@ -265,7 +259,7 @@ mod tests {
     async fn arriving_reply_counts_against_the_memory_for_reads_until_it_stalls() {
         let read_values = ValuePool::new(2 * HUGE_VALUE_BYTES_MIN);
         let _load = read_values.reserve(HUGE_VALUE_BYTES_MIN);
-        let first_piece = split_into_pieces(huge(), true).take(1).chain(stream::pending());
+        let first_piece = split_into_pieces(huge()).take(1).chain(stream::pending());
         let mut arriving =
             Reassembler::for_replies(1, Arc::clone(&read_values)).reassemble(first_piece.map(Ok));
 
@@ -279,9 +273,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn reassembly_waits_for_capacity_until_the_earlier_value_stalls() {
         let limit = Reassembler::for_requests(1);
-        let mut first = limit
-            .reassemble(split_into_pieces(huge(), true).take(1).chain(stream::pending()).map(Ok));
-        let mut second = limit.reassemble(split_into_pieces(huge(), true).map(Ok));
+        let mut first =
+            limit.reassemble(split_into_pieces(huge()).take(1).chain(stream::pending()).map(Ok));
+        let mut second = limit.reassemble(split_into_pieces(huge()).map(Ok));
 
         assert!(first.next().now_or_never().is_none());
         assert!(second.next().now_or_never().is_none());

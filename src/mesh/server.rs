@@ -109,10 +109,6 @@ impl MeshService {
 
     /// Starts handling the requests on an incoming stream, and returns the stream of replies.
     fn serve_stream(&self, request: Request<Streaming<proto::Requests>>) -> Response<ReplyStream> {
-        let reads_pieces = request.metadata().contains_key(PIECES_HEADER);
-        let proposals_max =
-            if request.metadata().contains_key(PROPOSALS_HEADER) { self.proposals_max } else { 0 };
-
         let replies = ServedStream {
             guard: self.register_stream(request.metadata()),
             caller: CertifiedInstance::from_extensions(request.extensions()),
@@ -121,16 +117,13 @@ impl MeshService {
             metrics: self.metrics.clone(),
             shutdown: Box::pin(self.shutdown.clone().cancelled_owned()),
             state: StreamState::default(),
-            proposals: ServedProposals::new(proposals_max),
+            proposals: ServedProposals::new(self.proposals_max),
         };
-        let replies =
-            replies.map_ok(move |message| split_into_pieces(message, reads_pieces).map(Ok));
+        let replies = replies.map_ok(|message| split_into_pieces(message).map(Ok));
 
         let mut response = Response::new(replies.try_flatten().boxed());
         response.metadata_mut().insert(PIECES_HEADER, MetadataValue::from_static("1"));
-        if proposals_max > 0 {
-            response.metadata_mut().insert(PROPOSALS_HEADER, MetadataValue::from_static("1"));
-        }
+        response.metadata_mut().insert(PROPOSALS_HEADER, MetadataValue::from_static("1"));
         response
     }
 

@@ -47,7 +47,7 @@ impl Condition {
 
     /// Returns an always-false condition that the tombstone purge uses to complete a key's pending
     /// Paxos write without writing anything new. The proposer recognizes this exact condition and
-    /// waits for its local replica's promise, although older releases do not.
+    /// waits for its local replica's promise.
     pub fn for_settling_register() -> Self {
         Self { if_none_match: Some(EntityTags::Any), ..Self::never() }
     }

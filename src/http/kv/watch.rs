@@ -20,7 +20,6 @@ use a3_node::watch::{ActiveWatch, Cursor, WatchEnd, WatchError, WatchGone, Watch
 use a3_ports::metrics::{self, Gauge};
 use a3_types::{ChangeKind, KeyChange};
 use axum::extract::State;
-use axum::http::header::{ACCEPT, ACCEPT_ENCODING, CONNECTION, USER_AGENT};
 use axum::http::{HeaderMap, HeaderName, Uri};
 use axum::response::Response;
 use bytes::Bytes;
@@ -144,7 +143,6 @@ async fn watch(
         node: Arc::clone(&api.node),
         watch,
         request_id: request_id.clone(),
-        is_legacy_client: is_legacy_client(&headers),
         is_first_update: true,
         last_sent_at: Instant::now(),
         _permit: WatchPermit::new("watch", permit),
@@ -182,13 +180,6 @@ async fn start_watch(
             result => return result.map_err(to_problem),
         }
     }
-}
-
-/// Detects version 0.1.0 of `a3 watch`, which would mistake a `cursor` event for a change. We
-/// recognize it because it sends none of the headers below, whereas even a minimal client such as
-/// Node.js's `http.get` sends `Connection`.
-fn is_legacy_client(headers: &HeaderMap) -> bool {
-    ![ACCEPT, ACCEPT_ENCODING, CONNECTION, USER_AGENT].iter().any(|name| headers.contains_key(name))
 }
 
 fn to_problem(error: WatchError) -> Problem {
@@ -246,9 +237,6 @@ struct WatchStream {
     watch: ActiveWatch,
     /// Included in the final event if the watch fails.
     request_id: RequestIdCell,
-    /// Whether the client is version 0.1.0 of `a3 watch`. It does not understand `cursor` events,
-    /// so its heartbeats carry an event ID but no data.
-    is_legacy_client: bool,
     is_first_update: bool,
     last_sent_at: Instant,
     _permit: WatchPermit,
@@ -296,7 +284,7 @@ impl WatchStream {
                     if is_due || !update.changes.is_empty() {
                         self.is_first_update = false;
                         self.last_sent_at = Instant::now();
-                        return Some((encode_update(&update, self.is_legacy_client), true));
+                        return Some((encode_update(&update), true));
                     }
                 }
                 Err(WatchEnd::Stalled) => return None,
@@ -314,10 +302,10 @@ impl WatchStream {
 /// Encodes an update as Server-Sent Events, with the cursor as the ID of the last one. An update
 /// without changes becomes a `cursor` event. Because some clients parse every event as a change,
 /// that event contains a placeholder change with an empty key.
-fn encode_update(update: &WatchUpdate, is_legacy_client: bool) -> Bytes {
+fn encode_update(update: &WatchUpdate) -> Bytes {
     let mut text = Vec::new();
     update.changes.write(&mut text, encode_change);
-    if text.is_empty() && !is_legacy_client {
+    if text.is_empty() {
         text.extend(b"event: cursor\ndata: {\"key\":\"\",\"version\":\"\"}\n\n");
     }
 

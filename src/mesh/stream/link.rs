@@ -6,7 +6,6 @@
 
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use a3_ports::{Entropy, Header, PeerError};
@@ -162,29 +161,16 @@ async fn open_stream(
     let link = MetadataValue::try_from(link)
         .map_err(|_| PeerError::Protocol("the link ID is not printable ASCII".into()))?;
 
-    // Do not split huge values until the peer's response shows that it can reassemble them.
     let outbox = Outbox::new(peer.clone(), shared.clone(), attempt.clone(), lane);
-    let reads_pieces = Arc::new(AtomicBool::new(false));
-    let should_divide = Arc::clone(&reads_pieces);
-    let mut request = Request::new(outbox.flat_map(move |message| {
-        split_into_pieces(message, should_divide.load(Ordering::Relaxed))
-    }));
-
+    let mut request = Request::new(outbox.flat_map(split_into_pieces));
     request.metadata_mut().insert(PIECES_HEADER, MetadataValue::from_static("1"));
     request.metadata_mut().insert(LINK_HEADER, link);
     request.metadata_mut().insert(LANE_HEADER, MetadataValue::from_static(lane_name(lane)));
-    let offers_proposals = lane == Lane::Small && shared.options.proposals_in_flight_max > 0;
-    if offers_proposals {
-        request.metadata_mut().insert(PROPOSALS_HEADER, MetadataValue::from_static("1"));
-    }
+    request.metadata_mut().insert(PROPOSALS_HEADER, MetadataValue::from_static("1"));
 
     let sent_at = Instant::now();
     let to_error = |status| setup_error(status::to_peer_error(&status));
     let response = endpoint::client(channel).exchange(request).await.map_err(to_error)?;
-    reads_pieces.store(response.metadata().contains_key(PIECES_HEADER), Ordering::Relaxed);
-    if offers_proposals && response.metadata().contains_key(PROPOSALS_HEADER) {
-        peer.allow_proposals(attempt);
-    }
 
     let mut replies = response.into_inner();
     let greeting = replies.message().await.map_err(to_error)?.ok_or(PeerError::Unreachable)?;

@@ -57,9 +57,8 @@ enum ConnectionState {
 struct PeerState {
     pending_requests: PendingRequests,
     pending_forwards: PendingForwards,
-    /// The connection attempt during which the peer agreed to receive proposals over the stream.
-    /// The agreement is valid only for that connection.
-    attempt_accepting_proposals: Option<u64>,
+    /// The connection attempt during which the peer has said that it reads no more proposals.
+    attempt_closed_to_proposals: Option<u64>,
     target: PeerAddress,
     /// Whether the peer has left the cluster, so that a lost link stays down.
     is_retired: bool,
@@ -72,7 +71,7 @@ struct PeerState {
 impl PeerState {
     fn accepts_proposals(&self) -> bool {
         self.connection == ConnectionState::Up
-            && self.attempt_accepting_proposals == Some(self.attempt_number)
+            && self.attempt_closed_to_proposals != Some(self.attempt_number)
     }
 }
 
@@ -127,7 +126,7 @@ impl Peer {
         let state = PeerState {
             pending_requests,
             pending_forwards: PendingForwards::default(),
-            attempt_accepting_proposals: None,
+            attempt_closed_to_proposals: None,
             target,
             is_retired: false,
             attempt_number: 0,
@@ -209,10 +208,6 @@ impl Peer {
         result.try_recv().unwrap_or(Err(PeerError::TimedOut))
     }
 
-    pub(super) fn allow_proposals(&self, attempt: &ConnectionAttempt) {
-        self.state.lock().attempt_accepting_proposals = Some(attempt.number);
-    }
-
     /// Removes and returns the proposal with this ID, or `None` if it is no longer pending.
     pub(super) fn take_pending_forward(&self, id: u64) -> Option<PendingForward> {
         self.state.lock().pending_forwards.remove(id)
@@ -223,7 +218,7 @@ impl Peer {
     pub(super) fn fail_unread_proposals(&self, attempt: &ConnectionAttempt) {
         let mut state = self.state.lock();
         if state.attempt_number == attempt.number {
-            state.attempt_accepting_proposals = None;
+            state.attempt_closed_to_proposals = Some(attempt.number);
             state.pending_forwards.fail_all(&PeerError::Unreachable);
         }
     }

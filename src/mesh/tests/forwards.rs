@@ -67,12 +67,6 @@ async fn flood_of_proposals_leaves_requests_and_calls_free() {
 }
 
 #[tokio::test]
-async fn proposal_falls_back_to_unary_call_without_peer_support() {
-    let (nodes, _server) = linked(8, 0).await;
-    assert_eq!(call_two(&nodes.peers, propose(3)).await, Ok(proposed(Verdict::Conflict)));
-}
-
-#[tokio::test]
 async fn lost_link_loses_proposal_without_retry() {
     let (nodes, server) = linked(1, 1).await;
     let LinkedNodes { two, peers, .. } = &nodes;

@@ -244,50 +244,35 @@ impl WireValue<Option<propose_reply::UpdateError>> for UpdateError {
     }
 }
 
-/// The failure causes that affect the HTTP response. The strings must not change, because nodes up
-/// to 0.4.0 identify a cause by its text.
-static FAILURE_CAUSES: [(Cause, ReplyError, &str); 8] = [
-    (Cause::NotAsked, ReplyError::NotAsked, "not asked: the level cannot be met"),
-    (Cause::NoReply, ReplyError::NoReply, "no reply yet"),
-    (Cause::DiskFull, ReplyError::Refused(Refusal::DiskFull), "the disk is full"),
-    (Cause::Unreachable, ReplyError::Peer(PeerError::Unreachable), "unreachable"),
-    (Cause::Lost, ReplyError::Peer(PeerError::Lost), "connection lost"),
-    (Cause::LinkOverloaded, ReplyError::Peer(PeerError::Overloaded), "overloaded"),
-    (
-        Cause::ReplicaOverloaded,
-        ReplyError::Refused(Refusal::Overloaded),
-        "the node has too many requests in progress",
-    ),
-    (
-        Cause::WritesStopped,
-        ReplyError::Refused(Refusal::WritesStopped),
-        "the node's database is no longer accepting writes",
-    ),
+/// The failure causes that affect the HTTP response. Any other travels only as text.
+static FAILURE_CAUSES: [(Cause, ReplyError); 8] = [
+    (Cause::NotAsked, ReplyError::NotAsked),
+    (Cause::NoReply, ReplyError::NoReply),
+    (Cause::DiskFull, ReplyError::Refused(Refusal::DiskFull)),
+    (Cause::Unreachable, ReplyError::Peer(PeerError::Unreachable)),
+    (Cause::Lost, ReplyError::Peer(PeerError::Lost)),
+    (Cause::LinkOverloaded, ReplyError::Peer(PeerError::Overloaded)),
+    (Cause::ReplicaOverloaded, ReplyError::Refused(Refusal::Overloaded)),
+    (Cause::WritesStopped, ReplyError::Refused(Refusal::WritesStopped)),
 ];
 
 impl WireValue<propose_reply::shortfall::Failed> for (NodeNum, ReplyError) {
     fn into_wire(self) -> propose_reply::shortfall::Failed {
         let (node, error) = self;
-        let is_prefix_full = error == ReplyError::Refused(Refusal::PrefixFull);
-        // Releases up to 0.3.0 respond with 507 only if they see the message for a full disk.
-        let error = if is_prefix_full { ReplyError::Refused(Refusal::DiskFull) } else { error };
-
-        let known = FAILURE_CAUSES.iter().find(|(_, known, _)| *known == error);
+        let known = FAILURE_CAUSES.iter().find(|(_, known)| *known == error);
         propose_reply::shortfall::Failed {
             node: node.into_wire(),
-            reason: known.map_or_else(|| error.to_string(), |(.., text)| (*text).to_owned()),
-            cause: known.map_or(Cause::Unspecified, |(cause, ..)| *cause).into(),
-            is_prefix_full,
+            reason: error.to_string(),
+            cause: known.map_or(Cause::Unspecified, |(cause, _)| *cause).into(),
+            is_prefix_full: error == ReplyError::Refused(Refusal::PrefixFull),
         }
     }
 
     fn from_wire(wire: propose_reply::shortfall::Failed) -> Result<Self, Malformed> {
-        let known = FAILURE_CAUSES
-            .iter()
-            .find(|(cause, _, text)| *cause == wire.cause() || *text == wire.reason);
+        let known = FAILURE_CAUSES.iter().find(|(cause, _)| *cause == wire.cause());
         let error = match known {
             _ if wire.is_prefix_full => ReplyError::Refused(Refusal::PrefixFull),
-            Some((_, error, _)) => error.clone(),
+            Some((_, error)) => error.clone(),
             None => ReplyError::Other(wire.reason),
         };
         Ok((read("node", wire.node)?, error))

@@ -188,8 +188,7 @@ impl WireValue<proto::Refused> for Refusal {
         use refused::Reason;
         let (reason, amount) = match self {
             Refusal::ClockSkew { ahead_ms } => (Reason::ClockSkew, ahead_ms),
-            // `PrefixFull` is sent as `DiskFull` plus a flag, because releases up to 0.3.0 would
-            // treat an unknown reason as a malformed reply.
+            // On the wire, `PrefixFull` is `DiskFull` plus a flag.
             Refusal::DiskFull | Refusal::PrefixFull => (Reason::DiskFull, 0),
             Refusal::WritesStopped => (Reason::NotWriting, 0),
             Refusal::HintsFull => (Reason::HintsFull, 0),

@@ -27,8 +27,6 @@ const WRONG_RECIPIENT: &str = "wrong-recipient";
 const FOREIGN_CLUSTER: &str = "foreign-cluster";
 const REFUSED: &str = "refused";
 const NODE_NUMBER_IN_USE: &str = "number-in-use";
-/// Nodes up to 0.4.0 identify a `NODE_NUMBER_IN_USE` refusal only by this text.
-const NODE_NUMBER_IN_USE_TEXT: &str = "lives as instance";
 
 /// Returns the status that a server sends for an error.
 pub(in crate::mesh) fn to_status(error: PeerError) -> Status {
@@ -105,7 +103,7 @@ fn read_refusal(status: &Status) -> Option<PeerError> {
     if reason == WRONG_RECIPIENT {
         return Some(PeerError::WrongRecipient);
     }
-    if reason == NODE_NUMBER_IN_USE || status.message().contains(NODE_NUMBER_IN_USE_TEXT) {
+    if reason == NODE_NUMBER_IN_USE {
         return Some(PeerError::NumberInUse(status.message().to_owned()));
     }
     if reason == FOREIGN_CLUSTER

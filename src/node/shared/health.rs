@@ -178,7 +178,7 @@ impl PeerHealthTable {
     pub(crate) fn silence_of(&self, node: NodeNum) -> Option<Silence> {
         let now = self.started_at.elapsed();
         let detector = self.with_silence(node, |detector| *detector);
-        // The view knows about this node's own disk, and those of releases up to 0.10.0.
+        // Only the view knows about this node's own disk.
         let is_known_as_frozen = self.view().has_degradation(node, Degradation::DiskFrozen);
 
         if detector.ignores_probes(now) {

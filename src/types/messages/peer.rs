@@ -55,8 +55,7 @@ pub enum PeerRequest {
         timeout: ProposalTimeout,
         trace: Option<Arc<Trace>>,
         wants_steps: bool,
-        /// Additional writes to the same key, to be decided in order. Releases up to 0.4.0 ignore
-        /// them.
+        /// Additional writes to the same key, to be decided in order.
         followers: Vec<Proposal>,
     },
     /// Requests the digests of the sixteen children of each Merkle tree node in `spans`. The
@@ -386,7 +385,7 @@ pub struct NodeInfo {
     pub state: NodeState,
     /// The node's release, such as `0.1.0`.
     pub program: String,
-    /// The feature level that the node supports. Older releases drop this field when relaying.
+    /// The feature level that the node supports.
     pub features: FeatureLevel,
     pub epoch: Epoch,
     pub keys: u64,
@@ -397,9 +396,9 @@ pub struct NodeInfo {
     pub requests_per_second: u64,
     /// The p99 of client operations in the last ten seconds, in microseconds, if there were any.
     pub p99_us: Option<u64>,
-    /// The node's health report. Older releases neither send nor relay it.
+    /// The node's health report.
     pub health: HealthReport,
-    /// A hash of the per-prefix settings. Older releases neither report nor relay this field.
+    /// A hash of the per-prefix settings.
     pub prefix_rules: Option<u64>,
 }
 

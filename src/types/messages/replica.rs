@@ -248,7 +248,6 @@ impl PeerError {
 /// Why a replica does not count toward a quorum.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 pub enum ReplyError {
-    // CLI releases up to 0.4.0 match the first two words of this message, so keep them.
     #[error("not asked: the level cannot be met")]
     NotAsked,
     #[error("no reply yet")]

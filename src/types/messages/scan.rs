@@ -25,11 +25,11 @@ pub struct ScanRequest {
     pub limit: u32,
     /// Whether to return values, too.
     pub values: bool,
-    /// Whether the reply may omit huge values. Older releases ignore this.
+    /// Whether the reply may omit huge values.
     pub omits_huge: bool,
     /// The time used to decide whether a value has expired.
     pub now: Hlc,
-    /// How many tombstones per slot the reply may omit. Older releases ignore this.
+    /// How many tombstones per slot the reply may omit.
     pub omitted_max: u32,
 }
 

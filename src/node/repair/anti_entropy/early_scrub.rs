@@ -110,7 +110,6 @@ impl AntiEntropy {
     }
 
     /// Asks a peer for a deep comparison with itself, and returns how many rows it restored.
-    /// Releases up to 0.6.0 reply without doing anything.
     async fn scrub_peer(&self, peer: NodeNum) -> u64 {
         let request = PeerRequest::Converge { with: peer, look: CompareDepth::Deep };
         match self.parts.call_member(peer, request, PEER_SCRUB_TIMEOUT).await {

@@ -27,8 +27,7 @@ impl ChangeDriver {
         }
     }
 
-    /// Asks a member for its feature level. Gossip is unreliable for this, because older releases
-    /// drop the field when they relay a status report.
+    /// Asks a member for its feature level. The gossiped one may be from before a restart.
     async fn fetch_features(&self, member: &Member) -> Option<FeatureLevel> {
         let request = PeerRequest::NodeInfo { digest: self.parts.directory.digest() };
         let reply = self.parts.call_member(member.node, request, CALL_TIMEOUT).await.ok()?;

@@ -169,7 +169,6 @@ impl TopologyConsensus {
     async fn confirm_dead(&self, member: &Member) -> Result<bool, PeerError> {
         if self.call(member.node, PeerRequest::Topology).await.is_ok() {
             let Member { node, instance, mesh_address, .. } = member;
-            // Nodes up to 0.4.0 match the words "lives as instance".
             return Err(PeerError::NumberInUse(format!(
                 "{node} lives as instance {instance} at {mesh_address}"
             )));
