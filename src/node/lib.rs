@@ -13,13 +13,13 @@
 //!   ports and tokio.
 
 pub mod access;
-pub mod clock;
+mod clock;
 pub mod kv;
 pub mod listing;
 mod member_states;
 mod options;
-pub mod parts;
-pub mod peers;
+mod parts;
+mod peers;
 pub mod repair;
 pub mod report;
 mod service;

@@ -82,23 +82,23 @@ impl NodeParts {
 
     /// Returns the slots in which this replica has missed a purge. These slots may still contain
     /// deleted values, so they must not be served.
-    pub fn slots_with_missed_purge(&self, topology: &Topology) -> SlotSet {
+    pub(crate) fn slots_with_missed_purge(&self, topology: &Topology) -> SlotSet {
         self.missed.slots(topology, &*self.store)
     }
 
     /// Returns all addresses that the seeds resolve to.
-    pub fn seed_addresses(&self) -> Vec<String> {
+    pub(crate) fn seed_addresses(&self) -> Vec<String> {
         self.options.seeds.iter().flat_map(|seed| self.peers.addresses_of(seed)).collect()
     }
 
     /// Returns `interval` with up to 20% of random jitter in either direction.
-    pub fn with_jitter(&self, interval: Duration) -> Duration {
+    pub(crate) fn with_jitter(&self, interval: Duration) -> Duration {
         let random_ms = self.entropy.below(interval.as_millis() as u64 * 2 / 5);
         interval * 4 / 5 + Duration::from_millis(random_ms)
     }
 
     /// Sends a request to a member, and waits up to `timeout` for its reply.
-    pub fn call_member(
+    pub(crate) fn call_member(
         &self,
         node: NodeNum,
         request: PeerRequest,
@@ -108,7 +108,7 @@ impl NodeParts {
     }
 
     /// Like [`Self::call_member`], but calls whichever node is listening at `address`.
-    pub fn call_address(
+    pub(crate) fn call_address(
         &self,
         address: &str,
         request: PeerRequest,
@@ -121,7 +121,7 @@ impl NodeParts {
     ///
     /// # Errors
     /// Fails if the topology could not be saved; the previous one stays current.
-    pub async fn adopt(&self, topology: Arc<Topology>) -> Result<(), StoreError> {
+    pub(crate) async fn adopt(&self, topology: Arc<Topology>) -> Result<(), StoreError> {
         self.routing.adopt(&*self.store, &*self.peers, topology).await
     }
 }

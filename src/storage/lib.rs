@@ -61,7 +61,7 @@ pub use database::batch_error::BatchError;
 pub use database::connection::SyncMode;
 pub use database::files::sync_directory;
 pub use database::open_error::OpenError;
-pub use engine::{BatchTime, Engine, Mutation, MutationOutcome, to_mutation};
+pub use engine::Engine;
 pub use startup::Options;
 pub use startup::data_dir::{
     DatabaseProblem, accept_loss, can_restore_log, find_problem, forget_cluster, pending_problem,

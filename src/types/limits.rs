@@ -11,7 +11,7 @@ pub fn transfer_time(bytes: usize) -> Duration {
 /// Longest key, in bytes. The shortest is one byte.
 pub const KEY_BYTES_MAX: usize = 1024;
 /// Longest content type that is stored with a value, in bytes.
-pub const CONTENT_TYPE_BYTES_MAX: usize = 255;
+pub(crate) const CONTENT_TYPE_BYTES_MAX: usize = 255;
 /// Maximum TTL of a value, in milliseconds (about 31 years). The minimum is 1 ms.
 pub const TTL_MS_MAX: u64 = 999_999_999_999;
 /// The highest allowed value of the `VALUE_BYTES_MAX` setting, which defaults to 1 MiB.
@@ -20,13 +20,13 @@ pub const VALUE_BYTES_CEILING: usize = 64 * 1024 * 1024;
 /// patches parses the value many times.
 pub const MERGE_BYTES_MAX: usize = 1024 * 1024;
 /// Maximum nesting depth of a merge patch.
-pub const PATCH_DEPTH_MAX: usize = 64;
+pub(crate) const PATCH_DEPTH_MAX: usize = 64;
 /// Maximum number of members in a cluster.
 pub const MEMBERS_MAX: usize = 256;
 /// Maximum number of copies of a key.
 pub const REPLICATION_FACTOR_MAX: usize = 16;
 /// Longest name of an access token, in bytes.
-pub const ACCESS_TOKEN_NAME_BYTES_MAX: usize = 64;
+pub(crate) const ACCESS_TOKEN_NAME_BYTES_MAX: usize = 64;
 /// Maximum number of prefixes per access token.
 pub const ACCESS_PREFIXES_MAX: usize = 32;
 /// Maximum number of unrevoked access tokens in a cluster.

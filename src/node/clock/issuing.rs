@@ -36,7 +36,7 @@ impl NodeClock {
     /// ahead.
     ///
     /// The timestamp is never behind the wall clock, so the caller must have validated that clock.
-    pub fn issue(&self, above: Hlc) -> Option<Hlc> {
+    pub(crate) fn issue(&self, above: Hlc) -> Option<Hlc> {
         self.issue_with(above, |_, wall_ms| wall_ms)
     }
 
@@ -76,13 +76,13 @@ impl NodeClock {
     /// Like [`Self::issue`], but waits until the reservation is extended. Returns `None` if the
     /// store fails, this node's clock is wrong ([`Self::excessive_wall_skew_ms`]), or `above` is
     /// too far ahead.
-    pub async fn issue_reserved(&self, above: Hlc) -> Option<Hlc> {
+    pub(crate) async fn issue_reserved(&self, above: Hlc) -> Option<Hlc> {
         self.wait_to_issue(above, || self.issue(above)).await
     }
 
     /// Like [`Self::issue_reserved`], for a timestamp that does not have to reflect the current
     /// time. The wall clock is ignored unless the other members' clocks confirm it.
-    pub async fn issue_confirmed(&self, above: Hlc) -> Option<Hlc> {
+    pub(crate) async fn issue_confirmed(&self, above: Hlc) -> Option<Hlc> {
         let issue = || self.issue_with(above, |state, _| self.confirmed_wall_ms(state));
         self.wait_to_issue(above, issue).await
     }
@@ -116,7 +116,7 @@ impl NodeClock {
 
     /// Keeps the reservation ahead of the clock while timestamps are being issued. Never returns.
     /// After a store failure, it tries again when the next timestamp is requested.
-    pub async fn maintain_reservation(self: Arc<Self>, store: Arc<dyn Store>) {
+    pub(crate) async fn maintain_reservation(self: Arc<Self>, store: Arc<dyn Store>) {
         let mut next_check = Instant::now();
         let mut is_failing = false;
         let mut is_rejecting = false;

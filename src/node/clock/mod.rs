@@ -127,7 +127,7 @@ pub struct ClockReading {
 
 /// How the wall clock compares with the clocks of the other members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum WallClock {
+pub(crate) enum WallClock {
     Confirmed,
     /// Too few members' clocks agree with the wall clock.
     Unconfirmed,
@@ -141,7 +141,7 @@ impl NodeClock {
     /// Creates the clocks of a node. `reserved` is the reservation in the store: timestamps up to
     /// it may have been issued before the restart. No timestamp is issued before
     /// [`Self::maintain_reservation`] runs.
-    pub fn with_routing(
+    pub(crate) fn with_routing(
         routing: Arc<Routing>,
         wall_clock: Arc<dyn Clock>,
         skew_max: Duration,
@@ -212,7 +212,7 @@ impl NodeClock {
     }
 
     /// Returns a conservative current time: the earlier of the wall clock and the median clock.
-    pub fn conservative_now_ms(&self) -> u64 {
+    pub(crate) fn conservative_now_ms(&self) -> u64 {
         let wall_ms = self.wall_ms();
         let now_ms = self.monotonic_ms();
         self.member_clocks(&mut self.state.lock()).time(wall_ms, now_ms).later.ms().min(wall_ms)
@@ -247,7 +247,7 @@ impl NodeClock {
     }
 
     /// Returns the bounds on the cluster's time, which determine when TTLs start and expire.
-    pub fn median_time(&self) -> MedianTime {
+    pub(crate) fn median_time(&self) -> MedianTime {
         self.read().middle
     }
 
@@ -307,7 +307,7 @@ impl NodeClock {
     }
 
     /// Catches up with a peer's hybrid clock, provided that the peer's wall clock is correct.
-    pub fn follow_peer_clock(&self, hlc: Hlc, wall_ms: u64) {
+    pub(crate) fn follow_peer_clock(&self, hlc: Hlc, wall_ms: u64) {
         let mut state = self.state.lock();
         if hlc <= state.hybrid_clock.now(0) || hlc.ms() > WALL_MS_CEILING {
             return;
@@ -336,7 +336,7 @@ impl NodeClock {
 
     /// Records a sample of another node's wall clock from one of its replies. This is cheap,
     /// because most samples change nothing.
-    pub fn observe_wall(&self, node: NodeNum, wall_ms: u64, round_trip: Duration) {
+    pub(crate) fn observe_wall(&self, node: NodeNum, wall_ms: u64, round_trip: Duration) {
         let round_trip_ms = u64::try_from(round_trip.as_millis()).unwrap_or(u64::MAX);
         let mut state = self.state.lock();
         self.member_clocks(&mut state).record_sample(
@@ -349,13 +349,13 @@ impl NodeClock {
 
     /// Returns the wall clock's offset from the median (positive if ahead), or `None` if the offset
     /// is small enough for this node to accept writes.
-    pub fn excessive_wall_skew_ms(&self) -> Option<i64> {
+    pub(crate) fn excessive_wall_skew_ms(&self) -> Option<i64> {
         let by_ms = self.offset_from_median_ms();
         self.exceeds_skew(by_ms).then_some(by_ms)
     }
 
     /// Compares the wall clock with the clocks of the other members.
-    pub fn check_wall_clock(&self) -> WallClock {
+    pub(crate) fn check_wall_clock(&self) -> WallClock {
         let wall_ms = self.wall_ms();
         let now_ms = self.monotonic_ms();
         let mut state = self.state.lock();
@@ -371,7 +371,7 @@ impl NodeClock {
     }
 
     /// Returns how far our wall clock is ahead of `node`'s, or `None` without a sample.
-    pub fn offset_from_node_ms(&self, node: NodeNum) -> Option<i64> {
+    pub(crate) fn offset_from_node_ms(&self, node: NodeNum) -> Option<i64> {
         let wall_ms = self.wall_ms();
         let now_ms = self.monotonic_ms();
         self.member_clocks(&mut self.state.lock()).skew_from_node_ms(node, wall_ms, now_ms)
@@ -390,20 +390,20 @@ impl NodeClock {
 
     /// Whether the other members' clocks show that this node's wall clock is wrong. If only two
     /// clocks are known and they disagree, neither counts as wrong.
-    pub fn is_wall_clock_wrong(&self) -> bool {
+    pub(crate) fn is_wall_clock_wrong(&self) -> bool {
         let wall_ms = self.wall_ms();
         self.exceeds_skew(self.median(&mut self.state.lock(), wall_ms).min_skew_ms(wall_ms))
     }
 
     /// Whether another member's clock was sampled in the last 30 s, or there is no other member.
     /// Without a sample, this node cannot know whether its own clock is right.
-    pub fn has_peer_sample(&self) -> bool {
+    pub(crate) fn has_peer_sample(&self) -> bool {
         self.member_clocks(&mut self.state.lock()).can_measure_skew(self.monotonic_ms())
     }
 
     /// Returns how many milliseconds the hybrid clock is ahead of the median, if this exceeds
     /// `CLOCK_SKEW_MAX`.
-    pub fn excessive_hlc_lead_ms(&self) -> Option<u64> {
+    pub(crate) fn excessive_hlc_lead_ms(&self) -> Option<u64> {
         let mut state = self.state.lock();
         let median = self.median(&mut state, self.wall_ms());
         excessive_skew_ms(state.hybrid_clock.now(0), median.later().ms(), self.skew_max_ms)
@@ -411,12 +411,12 @@ impl NodeClock {
 
     /// Returns the members whose clocks need to be sampled. The list is usually empty, and may
     /// include this node.
-    pub fn unsampled_members(&self) -> Vec<NodeNum> {
+    pub(crate) fn unsampled_members(&self) -> Vec<NodeNum> {
         self.member_clocks(&mut self.state.lock()).members_to_poll(self.monotonic_ms())
     }
 
     /// Waits for a sample of another member's clock, and gives up after two seconds.
-    pub async fn wait_for_peer_sample(&self) {
+    pub(crate) async fn wait_for_peer_sample(&self) {
         let deadline = Instant::now() + PEER_CLOCK_TIMEOUT;
         while !self.has_peer_sample() && Instant::now() < deadline {
             sleep(SAMPLE_POLL_INTERVAL).await;

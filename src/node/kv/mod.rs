@@ -2,11 +2,11 @@
 
 pub(crate) mod backpressure;
 pub mod batch;
-pub mod conditional;
+pub(crate) mod conditional;
 pub mod coordinator;
 mod distance;
 mod epoch_wait;
 pub mod import;
-pub mod replica;
+pub(crate) mod replica;
 pub mod request;
 mod tools;

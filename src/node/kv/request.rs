@@ -174,7 +174,7 @@ pub enum FailureKind {
 impl FailureKind {
     /// Whether this is the normal result of an operation that was executed, rather than a sign of
     /// trouble in the cluster.
-    pub fn is_normal_result(self) -> bool {
+    pub(crate) fn is_normal_result(self) -> bool {
         matches!(
             self,
             FailureKind::ConditionFailed

@@ -47,7 +47,7 @@ pub struct ListingFailure {
     pub failed: Vec<(NodeNum, String)>,
 }
 
-pub struct Lister {
+pub(crate) struct Lister {
     parts: NodeParts,
     coordinator: Arc<Coordinator>,
     consensus: Arc<TopologyConsensus>,
@@ -121,7 +121,7 @@ impl Lister {
     /// # Errors
     /// Fails if a slot is unavailable and `partial` is false, or the deadline passes before any key
     /// is resolved.
-    pub async fn list_page(
+    pub(crate) async fn list_page(
         &self,
         request: ListRequest,
         deadline: impl Into<Deadline>,
@@ -136,7 +136,7 @@ impl Lister {
     ///
     /// # Errors
     /// Fails if the value cannot be read for a reason other than corruption.
-    pub async fn fetch_omitted_value(
+    pub(crate) async fn fetch_omitted_value(
         &self,
         page: &mut KeyPage,
         level: Level,

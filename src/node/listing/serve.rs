@@ -11,7 +11,7 @@ impl Lister {
     ///
     /// # Errors
     /// Returns `Refused` if this node cannot scan the slots.
-    pub async fn serve_scan(
+    pub(crate) async fn serve_scan(
         &self,
         from: NodeNum,
         epoch: Epoch,

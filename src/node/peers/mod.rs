@@ -2,7 +2,7 @@
 //! which are no longer members.
 
 pub(crate) mod callers;
-pub mod gossip;
-pub mod monitor;
+pub(crate) mod gossip;
+pub(crate) mod monitor;
 mod outdated;
 pub(crate) mod strangers;

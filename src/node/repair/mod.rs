@@ -2,7 +2,7 @@
 
 pub mod anti_entropy;
 pub(crate) mod expiry;
-pub mod handoff;
+pub(crate) mod handoff;
 pub mod operations;
-pub mod purge;
+pub(crate) mod purge;
 pub(crate) mod rollback;

@@ -17,7 +17,7 @@ const OPERATIONS_MAX: usize = 100;
 /// The progress of a repair, shared between the task that runs it and those that report on it. The
 /// counters never decrease.
 #[derive(Debug, Default)]
-pub struct OperationProgress {
+pub(crate) struct OperationProgress {
     leaves_synced: AtomicU64,
     /// The number of leaves to sync, counting only the peers that have been compared so far.
     leaves_total: AtomicU64,

@@ -5,8 +5,8 @@ mod damage;
 pub(crate) mod majority;
 mod readiness;
 pub mod repair;
-pub mod self_report;
-pub mod stop;
+pub(crate) mod self_report;
+pub(crate) mod stop;
 
 use std::sync::Arc;
 

@@ -17,7 +17,7 @@ use crate::shared::event_log::EventKind;
 use crate::shared::health::PeerHealthTable;
 
 /// How many manual repairs may be in progress. More are rejected, since they would only queue up.
-pub const CONCURRENT_REPAIRS_MAX: usize = 4;
+pub(crate) const CONCURRENT_REPAIRS_MAX: usize = 4;
 
 /// How long a repair waits for an unreachable peer, which may have just restarted or may only have
 /// stalled for a moment.

@@ -13,7 +13,7 @@ use crate::kv::coordinator::Coordinator;
 use crate::parts::NodeParts;
 
 /// Tracks the node's lifecycle state, request rate and latency.
-pub struct SelfReport {
+pub(crate) struct SelfReport {
     parts: NodeParts,
     coordinator: Arc<Coordinator>,
     state: AtomicU8,
@@ -46,7 +46,7 @@ impl SelfReport {
     }
 
     /// Returns the node's state, which is always `Failed` if the store no longer accepts writes.
-    pub fn state(&self) -> NodeState {
+    pub(crate) fn state(&self) -> NodeState {
         if !self.parts.store.totals().writable {
             return NodeState::Failed;
         }
@@ -101,7 +101,7 @@ impl SelfReport {
     }
 
     /// Builds the status report that gossip spreads, labeled with the version `stamp`.
-    pub fn node_info(&self, stamp: InfoVersion) -> NodeInfo {
+    pub(crate) fn node_info(&self, stamp: InfoVersion) -> NodeInfo {
         let totals = self.parts.store.totals();
         let hints = self.parts.store.hint_totals();
 

@@ -46,7 +46,7 @@ impl MemberDirectory {
     }
 
     /// Counts the members with the given liveness, leaving out `except`.
-    pub fn count_with_liveness(&self, except: NodeNum, liveness: Liveness) -> usize {
+    pub(crate) fn count_with_liveness(&self, except: NodeNum, liveness: Liveness) -> usize {
         self.0
             .read()
             .iter()

@@ -16,7 +16,7 @@ use a3_types::NodeNum;
 use parking_lot::Mutex;
 
 /// How many events are kept.
-pub const EVENTS_MAX: usize = 1_000;
+pub(crate) const EVENTS_MAX: usize = 1_000;
 /// Longer event texts are truncated.
 const TEXT_BYTES_MAX: usize = 512;
 /// How long duplicates of an event are suppressed.
@@ -63,7 +63,7 @@ impl EventLog {
     }
 
     /// Returns the retained events after event `number`, oldest first. Pass 0 to get all of them.
-    pub fn events_after(&self, number: u64) -> Vec<Event> {
+    pub(crate) fn events_after(&self, number: u64) -> Vec<Event> {
         let buffer = self.buffer.lock();
         let first = buffer.events.partition_point(|event| event.number <= number);
         buffer.events.range(first..).cloned().collect()

@@ -112,7 +112,7 @@ impl PeerHealthTable {
 
     /// Waits until the node is reachable or the deadline passes. After a node comes back, it takes
     /// a second or two to be considered reachable.
-    pub async fn wait_until_reachable(&self, node: NodeNum, deadline: Instant) {
+    pub(crate) async fn wait_until_reachable(&self, node: NodeNum, deadline: Instant) {
         while !self.is_reachable(node) && Instant::now() < deadline {
             sleep(CHECK_INTERVAL).await;
         }
@@ -125,7 +125,7 @@ impl PeerHealthTable {
     }
 
     /// Returns how long a request with this deadline waits for `node` before also asking another.
-    pub fn timeout_before(&self, node: NodeNum, deadline: Instant) -> Duration {
+    pub(crate) fn timeout_before(&self, node: NodeNum, deadline: Instant) -> Duration {
         let time_left = deadline.saturating_duration_since(Instant::now());
         self.with_peer(node, |peer| peer.timeout_within(time_left))
     }
@@ -142,7 +142,7 @@ impl PeerHealthTable {
     }
 
     /// Whether writes to this node's disk are hanging.
-    pub fn is_own_disk_frozen(&self) -> bool {
+    pub(crate) fn is_own_disk_frozen(&self) -> bool {
         self.is_disk_frozen.load(Ordering::Relaxed)
     }
 
@@ -233,7 +233,7 @@ impl PeerHealthTable {
     }
 
     /// Records that another node has called this one.
-    pub fn on_call(&self) {
+    pub(crate) fn on_call(&self) {
         self.last_call_us.store(self.now_us(), Ordering::Relaxed);
     }
 
@@ -288,7 +288,7 @@ impl PeerHealthTable {
     }
 
     /// Sets the liveness that gossip reports.
-    pub fn set_liveness(&self, node: NodeNum, liveness: Liveness) {
+    pub(crate) fn set_liveness(&self, node: NodeNum, liveness: Liveness) {
         // If no peer can reach this node, it receives no gossip and would consider everyone down.
         // In that case, rely on replies alone.
         let is_down = liveness == Liveness::Down
@@ -326,7 +326,7 @@ impl PeerHealthTable {
     }
 
     /// Subscribes to the number of times that each node has become reachable again.
-    pub fn follow_recoveries(&self) -> Follower<BTreeMap<NodeNum, u64>> {
+    pub(crate) fn follow_recoveries(&self) -> Follower<BTreeMap<NodeNum, u64>> {
         self.recovery_counts.follow()
     }
 

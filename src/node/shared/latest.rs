@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 #[derive(Debug, Default)]
-pub struct Latest<T>(Arc<Shared<T>>);
+pub(crate) struct Latest<T>(Arc<Shared<T>>);
 
 #[derive(Debug, Default)]
 struct Shared<T> {
@@ -25,11 +25,11 @@ struct Versioned<T> {
 }
 
 impl<T: Clone> Latest<T> {
-    pub fn get(&self) -> T {
+    pub(crate) fn get(&self) -> T {
         self.0.state.lock().value.clone()
     }
 
-    pub fn modify(&self, change: impl FnOnce(&mut T)) {
+    pub(crate) fn modify(&self, change: impl FnOnce(&mut T)) {
         {
             let mut state = self.0.state.lock();
             change(&mut state.value);
@@ -39,20 +39,20 @@ impl<T: Clone> Latest<T> {
     }
 
     /// Subscribes to future changes of the value.
-    pub fn follow(&self) -> Follower<T> {
+    pub(crate) fn follow(&self) -> Follower<T> {
         Follower { shared: Arc::clone(&self.0), seen_version: self.0.state.lock().version }
     }
 }
 
 #[derive(Debug)]
-pub struct Follower<T> {
+pub(crate) struct Follower<T> {
     shared: Arc<Shared<T>>,
     seen_version: u64,
 }
 
 impl<T: Clone> Follower<T> {
     /// Returns the value and marks it as seen.
-    pub fn get(&mut self) -> T {
+    pub(crate) fn get(&mut self) -> T {
         let state = self.shared.state.lock();
         self.seen_version = state.version;
         state.value.clone()
@@ -60,7 +60,7 @@ impl<T: Clone> Follower<T> {
 
     /// Returns as soon as the value has changed since it was last seen, and marks it as seen.
     /// This method is cancel safe.
-    pub async fn changed(&mut self) {
+    pub(crate) async fn changed(&mut self) {
         loop {
             // Subscribe before checking, so that a change right after the check is not missed.
             let notified = self.shared.changed.notified();

@@ -2,12 +2,12 @@
 
 pub(crate) mod backoff;
 pub mod deadline;
-pub mod directory;
+pub(crate) mod directory;
 pub mod event_log;
-pub mod health;
+pub(crate) mod health;
 pub(crate) mod hint_backlog;
-pub mod latest;
-pub mod missed_slots;
-pub mod reply_inbox;
-pub mod routing;
+pub(crate) mod latest;
+pub(crate) mod missed_slots;
+pub(crate) mod reply_inbox;
+pub(crate) mod routing;
 pub(crate) mod throttle;

@@ -18,7 +18,7 @@ use smallvec::SmallVec;
 use crate::trace::{self, RoundRecorder};
 
 #[derive(Default)]
-pub struct ReplyInbox {
+pub(crate) struct ReplyInbox {
     state: Mutex<InboxState>,
     /// Records the requests and replies. `None` unless the client asked for a trace.
     round_recorder: Option<Box<RoundRecorder>>,
@@ -45,7 +45,7 @@ impl InboxState {
 }
 
 impl ReplyInbox {
-    pub fn new() -> Arc<Self> {
+    pub(crate) fn new() -> Arc<Self> {
         Arc::new(Self::default())
     }
 
@@ -75,17 +75,17 @@ impl ReplyInbox {
     }
 
     /// Returns the reply handle for one request. Its reply will be delivered with `tag`.
-    pub fn reply_to(self: &Arc<Self>, tag: u64) -> ReplyTo {
+    pub(crate) fn reply_to(self: &Arc<Self>, tag: u64) -> ReplyTo {
         ReplyTo::new(Arc::clone(self) as Arc<dyn Inbox>, tag)
     }
 
     /// Waits for the next reply. It waits forever if no request is outstanding, so the caller must
     /// keep track of them. This method is cancel safe.
-    pub async fn next(&self) -> (u64, ReplicaResult) {
+    pub(crate) async fn next(&self) -> (u64, ReplicaResult) {
         poll_fn(|cx| self.poll_next(cx)).await
     }
 
-    pub fn poll_next(&self, cx: &mut Context<'_>) -> Poll<(u64, ReplicaResult)> {
+    pub(crate) fn poll_next(&self, cx: &mut Context<'_>) -> Poll<(u64, ReplicaResult)> {
         let mut state = self.state.lock();
         if let Some(reply) = state.take_reply() {
             return Poll::Ready(reply);
@@ -99,7 +99,7 @@ impl ReplyInbox {
     }
 
     /// Returns the next reply if it has already arrived.
-    pub fn try_next(&self) -> Option<(u64, ReplicaResult)> {
+    pub(crate) fn try_next(&self) -> Option<(u64, ReplicaResult)> {
         self.state.lock().take_reply()
     }
 }

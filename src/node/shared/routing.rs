@@ -58,11 +58,11 @@ impl Routing {
 
     /// Whether this node is still fetching its slots from other members, and so cannot serve them
     /// yet. The flag is set before the node activates a topology in which it is a member.
-    pub fn is_rebuilding(&self) -> bool {
+    pub(crate) fn is_rebuilding(&self) -> bool {
         self.is_rebuilding.load(Ordering::Relaxed)
     }
 
-    pub fn set_rebuilding(&self, rebuilding: bool) {
+    pub(crate) fn set_rebuilding(&self, rebuilding: bool) {
         self.is_rebuilding.store(rebuilding, Ordering::Relaxed);
     }
 
@@ -72,7 +72,7 @@ impl Routing {
     }
 
     /// Returns the current epoch if `instance` is not the current incarnation of member `node`.
-    pub fn epoch_if_not_member(&self, node: NodeNum, instance: InstanceId) -> Option<Epoch> {
+    pub(crate) fn epoch_if_not_member(&self, node: NodeNum, instance: InstanceId) -> Option<Epoch> {
         let newest = self.newest_topology.read();
         let topology = newest.as_ref()?.ring.topology();
         let is_listed = topology.member(node).is_some_and(|member| member.instance == instance);
@@ -84,7 +84,7 @@ impl Routing {
     ///
     /// # Errors
     /// Fails if the request must not be served. The error contains the reply to send to `from`.
-    pub fn check_peer_epoch(
+    pub(crate) fn check_peer_epoch(
         &self,
         me: NodeNum,
         from: NodeNum,
@@ -129,7 +129,7 @@ impl Routing {
     ///
     /// # Errors
     /// Fails if the topology could not be saved; the previous one stays current.
-    pub async fn adopt(
+    pub(crate) async fn adopt(
         &self,
         store: &dyn Store,
         peers: &dyn Peers,
@@ -143,7 +143,7 @@ impl Routing {
     ///
     /// # Errors
     /// See [`Self::adopt`].
-    pub async fn adopt_if_at_epoch(
+    pub(crate) async fn adopt_if_at_epoch(
         &self,
         epoch: Epoch,
         store: &dyn Store,
@@ -188,7 +188,7 @@ impl Routing {
     }
 
     /// Sets an instance's mesh address, provided that the current topology lists the instance.
-    pub fn set_member_address(
+    pub(crate) fn set_member_address(
         &self,
         peers: &dyn Peers,
         (node, instance): (NodeNum, InstanceId),
@@ -227,7 +227,7 @@ impl Routing {
     }
 
     /// Subscribes to epoch changes.
-    pub fn follow_epoch(&self) -> Follower<Epoch> {
+    pub(crate) fn follow_epoch(&self) -> Follower<Epoch> {
         self.epoch.follow()
     }
 }

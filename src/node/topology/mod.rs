@@ -3,5 +3,5 @@
 pub mod bootstrap;
 pub mod change;
 pub mod consensus;
-pub mod transfer;
+pub(crate) mod transfer;
 pub mod views;

@@ -29,7 +29,7 @@ tokio::task_local! {
 }
 
 /// Runs `work` with `trace` as the current request ID.
-pub fn with_trace<F: Future>(
+pub(crate) fn with_trace<F: Future>(
     trace: Option<Arc<Trace>>,
     work: F,
 ) -> impl Future<Output = F::Output> {

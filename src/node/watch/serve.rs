@@ -15,7 +15,7 @@ impl Watches {
     /// # Errors
     /// Returns `Refused` if this node cannot serve its log, or `Overloaded` if too many requests
     /// are waiting.
-    pub async fn serve_changes(
+    pub(crate) async fn serve_changes(
         &self,
         from: NodeNum,
         epoch: Epoch,

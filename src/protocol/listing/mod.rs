@@ -40,7 +40,7 @@ pub(crate) fn prefix_end(prefix: &[u8]) -> Option<Bytes> {
 /// Returns the key up to and including the first delimiter after `prefix`, such as `a/b/` for the
 /// key `a/b/c` and the prefix `a/`. Returns `None` if there is no such delimiter or `delimiter` is
 /// empty. The key must begin with `prefix`.
-pub fn common_prefix<'a>(prefix: &[u8], delimiter: &[u8], key: &'a Key) -> Option<&'a [u8]> {
+pub(crate) fn common_prefix<'a>(prefix: &[u8], delimiter: &[u8], key: &'a Key) -> Option<&'a [u8]> {
     if delimiter.is_empty() {
         return None;
     }

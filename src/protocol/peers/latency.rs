@@ -62,7 +62,7 @@ pub struct LatencyWindow {
 
 impl LatencyWindow {
     /// Number of updates that the window covers.
-    pub const SNAPSHOTS_MAX: usize = 10;
+    pub(crate) const SNAPSHOTS_MAX: usize = 10;
 
     /// Adds the current counts. Returns the p99 over the last [`Self::SNAPSHOTS_MAX`] updates.
     pub fn update(&mut self, counts: Vec<u64>) -> Option<u64> {

@@ -129,7 +129,7 @@ impl<T> Replies<T> {
     }
 
     /// Whether this node was asked, and has not replied yet.
-    pub fn is_waiting_for(&self, node: NodeNum) -> bool {
+    pub(crate) fn is_waiting_for(&self, node: NodeNum) -> bool {
         self.get(node).is_some_and(Reply::may_still_arrive)
     }
 

@@ -49,7 +49,7 @@ use super::tables::floors::FloorTable;
 use super::tables::row::{self, LoadedRow, RecordColumns};
 use super::tables::{record, singletons, tokens};
 use crate::OpenError;
-pub use mutation::{BatchTime, Mutation, MutationOutcome, to_mutation};
+pub(crate) use mutation::{BatchTime, Mutation, MutationOutcome, to_mutation};
 
 /// One of the writer's transactions takes no further mutation once it has touched this many bytes.
 pub(crate) const BATCH_BYTES_MAX: u64 = 16 * 1024 * 1024;
@@ -201,7 +201,7 @@ impl Engine {
     ///
     /// # Errors
     /// Fails if the sums cannot be written, in which case the next startup recounts the slots.
-    pub fn save_counters(self) -> Result<(), BatchError> {
+    pub(crate) fn save_counters(self) -> Result<(), BatchError> {
         saved_counters::save(&self.conn, &self.counters).map_err(|e| BatchError::from_sqlite(&e))
     }
 

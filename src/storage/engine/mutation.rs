@@ -224,7 +224,7 @@ pub struct BatchTime {
 }
 
 /// Returns the mutation for a request, or `None` for a read.
-pub fn to_mutation(token: Token, request: ReplicaRequest) -> Option<Mutation> {
+pub(crate) fn to_mutation(token: Token, request: ReplicaRequest) -> Option<Mutation> {
     let slot = token.slot();
     match request {
         ReplicaRequest::Write { key, record } => Some(Mutation::Write { token, key, record }),

@@ -49,7 +49,7 @@ impl Engine {
 
     /// Recounts the slots whose sums are unknown, either because they were not saved at shutdown or
     /// because a damaged row was overwritten. A slot that cannot be read stays unknown.
-    pub fn recount_due(&self, seed: TokenSeed) {
+    pub(crate) fn recount_due(&self, seed: TokenSeed) {
         recount::recount_due_slots(&self.conn, &self.counters, Some(seed));
     }
 

@@ -13,6 +13,7 @@ use a3_types::{
     TokenSeed, Version,
 };
 
+use crate::engine::{BatchTime, Engine, Mutation, MutationOutcome, to_mutation};
 use crate::engine::{expiry, slot_transfer};
 use crate::index::result_log;
 use crate::query::hint_page::scan_hints;
@@ -20,7 +21,6 @@ use crate::query::scan;
 use crate::query::tombstones::{
     HintedSlotsScan, MaxTombstoneVersionScan, PurgeCandidateScan, SurveyScan, UnsettledRegisterScan,
 };
-use crate::{BatchTime, Engine, Mutation, MutationOutcome, to_mutation};
 use a3_ports::testing::Rows;
 
 const INTACT: &str = "the test database should be intact";

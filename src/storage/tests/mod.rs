@@ -41,6 +41,7 @@ use futures_util::future::BoxFuture;
 use smallvec::SmallVec;
 use uuid::Uuid;
 
+use super::engine::{BatchTime, Mutation, MutationOutcome, to_mutation};
 use super::*;
 use system::{SystemClock, TestEntropy};
 

@@ -19,7 +19,7 @@ pub struct FeatureLevel(pub u32);
 
 impl FeatureLevel {
     /// The topology lists the slots that may have lost writes.
-    pub const DATA_LOSSES: Self = Self(1);
+    pub(crate) const DATA_LOSSES: Self = Self(1);
     /// The highest level that this release supports.
     pub const SUPPORTED: Self = Self::DATA_LOSSES;
 

@@ -64,7 +64,7 @@ use unused_ballots::UnusedBallots;
 /// Paxos promise may contain a copy of the key's value.
 const CONCURRENT_BATCHES: usize = 512;
 
-pub struct ConditionalWrites {
+pub(crate) struct ConditionalWrites {
     parts: NodeParts,
     coordinator: Arc<Coordinator>,
     queue: ProposalQueue,
@@ -77,7 +77,7 @@ pub struct ConditionalWrites {
 }
 
 impl ConditionalWrites {
-    pub fn new(parts: &NodeParts, coordinator: &Arc<Coordinator>) -> Arc<Self> {
+    pub(crate) fn new(parts: &NodeParts, coordinator: &Arc<Coordinator>) -> Arc<Self> {
         Arc::new(Self {
             parts: parts.clone(),
             coordinator: Arc::clone(coordinator),
@@ -92,7 +92,7 @@ impl ConditionalWrites {
     /// Makes this node forward its operations to another home replica during shutdown, so that it
     /// does not compete with the proposer that takes over. It still proposes if no other home
     /// replica can.
-    pub fn stop_proposing(&self) {
+    pub(crate) fn stop_proposing(&self) {
         self.is_stopping.store(true, Ordering::Relaxed);
     }
 

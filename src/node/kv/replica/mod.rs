@@ -44,7 +44,7 @@ metrics::table! {
 }
 
 /// Serves reads and writes for the slots that this node replicates.
-pub struct Replica {
+pub(crate) struct Replica {
     parts: NodeParts,
     timestamps_rejected: Counter,
     epoch_wait: EpochWaitQueue,
@@ -54,7 +54,7 @@ pub struct Replica {
 }
 
 impl Replica {
-    pub fn new(parts: &NodeParts) -> Arc<Self> {
+    pub(crate) fn new(parts: &NodeParts) -> Arc<Self> {
         Arc::new(Self {
             parts: parts.clone(),
             timestamps_rejected: metrics::counter(TIMESTAMPS_REJECTED, &[]),
@@ -64,7 +64,7 @@ impl Replica {
     }
 
     /// Waits until every message that was accepted under an older topology is queued at the store.
-    pub fn drain_older_epochs(&self) {
+    pub(crate) fn drain_older_epochs(&self) {
         drop(self.epoch_barrier.write());
     }
 
@@ -76,7 +76,7 @@ impl Replica {
 
     /// Validates a message's requests and queues the valid ones, without waiting for the store.
     /// Rejections are sent immediately. The store replies to the rest once they are on disk.
-    pub fn deliver(&self, from: NodeNum, batch: Deliveries) {
+    pub(crate) fn deliver(&self, from: NodeNum, batch: Deliveries) {
         self.validate_and_submit(from, batch, false);
     }
 

@@ -34,7 +34,7 @@ impl Gossip {
     /// Publishes this node's status report if it has changed. Important changes are published
     /// immediately, and counter updates every few seconds. This runs once per gossip interval, but
     /// can also be called directly after an urgent change.
-    pub fn refresh_own_info(&self) {
+    pub(crate) fn refresh_own_info(&self) {
         self.publish_own_info(COUNTER_PUBLISH_INTERVAL);
     }
 
@@ -88,7 +88,7 @@ impl Gossip {
 
     /// Returns our own status report and any others that the peer lacks. If the peer has newer
     /// reports, we fetch those in turn.
-    pub fn handle_node_info(&self, from: NodeNum, digest: &[InfoVersion]) -> PeerReply {
+    pub(crate) fn handle_node_info(&self, from: NodeNum, digest: &[InfoVersion]) -> PeerReply {
         self.publish_own_info(ON_DEMAND_COUNTER_INTERVAL);
         let mut infos = self.parts.directory.infos_newer_than(digest);
         if !infos.iter().any(|info| info.stamp.node == self.identity.node) {
@@ -169,7 +169,7 @@ impl Gossip {
     }
 
     /// Fetches the status reports of all live members, unless they were fetched very recently.
-    pub fn refresh_members(&self) {
+    pub(crate) fn refresh_members(&self) {
         let now = Instant::now();
         let mut last_refresh = self.last_refresh.lock();
         if last_refresh.is_some_and(|at| now.duration_since(at) < REFRESH_INTERVAL) {

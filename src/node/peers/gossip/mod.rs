@@ -56,7 +56,7 @@ metrics::table! {
 }
 
 /// Builds this node's status report with the given version. Must not block or call into [`Gossip`].
-pub type BuildOwnInfoFn = Box<dyn Fn(InfoVersion) -> NodeInfo + Send + Sync>;
+pub(crate) type BuildOwnInfoFn = Box<dyn Fn(InfoVersion) -> NodeInfo + Send + Sync>;
 
 struct GossipState {
     membership: Membership,
@@ -88,7 +88,7 @@ impl GossipState {
     }
 }
 
-pub struct Gossip {
+pub(crate) struct Gossip {
     parts: NodeParts,
     identity: Identity,
     build_own_info: BuildOwnInfoFn,
@@ -114,7 +114,7 @@ pub struct Gossip {
 
 impl Gossip {
     /// Creates the driver, which sends no announcements until [`Self::start`] is called.
-    pub fn new(parts: &NodeParts, own_info: BuildOwnInfoFn) -> Arc<Self> {
+    pub(crate) fn new(parts: &NodeParts, own_info: BuildOwnInfoFn) -> Arc<Self> {
         let identity = parts.store.identity();
         let options = &parts.options;
         let me = GossipId {
@@ -158,7 +158,7 @@ impl Gossip {
     }
 
     /// Starts gossip. Requires an active topology, because there are no members without one.
-    pub fn start(self: &Arc<Self>) {
+    pub(crate) fn start(self: &Arc<Self>) {
         self.refresh_own_info();
 
         let gossip = self.clone();
@@ -168,7 +168,7 @@ impl Gossip {
     }
 
     /// Handles a packet, and returns the address of its sender.
-    pub fn handle(&self, packet: &Bytes) -> Option<Arc<str>> {
+    pub(crate) fn handle(&self, packet: &Bytes) -> Option<Arc<str>> {
         self.packets_received.increment(1);
         if packet.len() > GOSSIP_PACKET_BYTES_MAX {
             self.packets_rejected.increment(1);
@@ -186,7 +186,7 @@ impl Gossip {
 
     /// Stops gossiping and tells a few members that this node is leaving. Waits for their replies
     /// for up to one gossip interval, but no longer than a second.
-    pub async fn leave(&self) {
+    pub(crate) async fn leave(&self) {
         let packets = {
             let mut machine = self.machine.lock();
             if std::mem::replace(&mut machine.has_left, true) {

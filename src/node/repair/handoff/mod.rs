@@ -61,7 +61,7 @@ metrics::table! {
 }
 
 /// Delivers hints to their home replicas.
-pub struct Handoff {
+pub(crate) struct Handoff {
     parts: NodeParts,
     started_at: Instant,
     pub(crate) backlog: Arc<HintBacklog>,
@@ -80,7 +80,7 @@ struct LastSweeps {
 type RunningDeliveries = FuturesUnordered<BoxFuture<'static, (NodeNum, Epoch, DeliveryResult)>>;
 
 impl Handoff {
-    pub fn new(parts: &NodeParts) -> Arc<Self> {
+    pub(crate) fn new(parts: &NodeParts) -> Arc<Self> {
         Arc::new(Self {
             parts: parts.clone(),
             started_at: Instant::now(),
@@ -91,7 +91,7 @@ impl Handoff {
     }
 
     /// Delivers hints and drops expired ones, until the node shuts down.
-    pub async fn run(self: Arc<Self>) {
+    pub(crate) async fn run(self: Arc<Self>) {
         let mut schedule = HandoffSchedule::default();
         let mut running = RunningDeliveries::new();
         let mut last_sweeps = LastSweeps::default();

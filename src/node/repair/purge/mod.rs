@@ -66,7 +66,7 @@ const UNEXPECTED_REPLY: &str = "it sent an unexpected reply";
 type PeerRecoveryCounts = Follower<BTreeMap<NodeNum, u64>>;
 
 /// Raises purge floors and drops tombstones.
-pub struct Purge {
+pub(crate) struct Purge {
     parts: NodeParts,
     replica: Arc<Replica>,
     conditional_writes: Arc<ConditionalWrites>,
@@ -88,7 +88,7 @@ struct PendingDrops {
 }
 
 impl Purge {
-    pub fn new(
+    pub(crate) fn new(
         parts: &NodeParts,
         replica: &Arc<Replica>,
         conditional: &Arc<ConditionalWrites>,
@@ -118,7 +118,7 @@ impl Purge {
     }
 
     /// Attempts a purge periodically, until the node shuts down.
-    pub async fn run(self: Arc<Self>) {
+    pub(crate) async fn run(self: Arc<Self>) {
         let mut returns = self.parts.health.follow_recoveries();
         let mut is_behind = true;
 
@@ -211,7 +211,7 @@ impl Purge {
     }
 
     /// Returns each member's purge status, or the reason why the status could not be fetched.
-    pub async fn statuses(&self) -> Option<Vec<(NodeNum, Result<PurgeStatus, String>)>> {
+    pub(crate) async fn statuses(&self) -> Option<Vec<(NodeNum, Result<PurgeStatus, String>)>> {
         let ring = self.parts.routing.ring()?;
         let members = ring.topology().members.iter().map(|m| m.node);
 

@@ -75,7 +75,7 @@ struct BootstrapState {
 }
 
 /// Finds the node's cluster, or bootstraps it.
-pub struct Bootstrap {
+pub(crate) struct Bootstrap {
     parts: NodeParts,
     own_announcement: Announcement,
     started_at: Instant,
@@ -84,7 +84,7 @@ pub struct Bootstrap {
 }
 
 impl Bootstrap {
-    pub fn new(parts: &NodeParts) -> Arc<Self> {
+    pub(crate) fn new(parts: &NodeParts) -> Arc<Self> {
         let identity = parts.store.identity();
         let options = &parts.options;
         let own_announcement = Announcement {
@@ -119,7 +119,7 @@ impl Bootstrap {
     }
 
     /// Describes what the node is waiting for, or returns an empty string once it has a topology.
-    pub fn wait_reason(&self) -> String {
+    pub(crate) fn wait_reason(&self) -> String {
         if self.parts.routing.ring().is_some() {
             return String::new();
         }
@@ -158,7 +158,7 @@ impl Bootstrap {
     ///
     /// # Errors
     /// Fails on a conflict that an operator has to resolve, or if the store fails.
-    pub async fn run(&self, mode: JoinMode) -> Result<(), BootstrapError> {
+    pub(crate) async fn run(&self, mode: JoinMode) -> Result<(), BootstrapError> {
         let identity = self.parts.store.identity();
         let withholds_slots = identity.rebuilding || self.parts.store.has_unrecorded_loss();
         self.parts.routing.set_rebuilding(withholds_slots);

@@ -14,7 +14,7 @@ impl Bootstrap {
     /// # Errors
     /// Returns `Refused` if the request is rejected, in which case nothing was stored, or
     /// `Protocol` if it is not a bootstrap request.
-    pub async fn handle_request(
+    pub(crate) async fn handle_request(
         &self,
         from: Header,
         request: PeerRequest,

@@ -64,7 +64,7 @@ pub enum ChangeFailure {
 }
 
 /// Completes topology changes, and reports their progress.
-pub struct ChangeDriver {
+pub(crate) struct ChangeDriver {
     parts: NodeParts,
     consensus: Arc<TopologyConsensus>,
     slot_transfer: Arc<SlotTransfer>,
@@ -87,7 +87,7 @@ impl ChangeDriver {
     }
 
     /// Completes pending changes and raises the feature level, until the node shuts down.
-    pub async fn run(self: Arc<Self>) {
+    pub(crate) async fn run(self: Arc<Self>) {
         let mut tick = interval(POLL_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
 

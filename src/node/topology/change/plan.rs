@@ -18,7 +18,7 @@ impl ChangeDriver {
     ///
     /// # Errors
     /// Fails if the change could not be started right now.
-    pub async fn plan(&self, request: &TopologyRequest) -> Result<PlanView, ChangeFailure> {
+    pub(crate) async fn plan(&self, request: &TopologyRequest) -> Result<PlanView, ChangeFailure> {
         let states = self.confirmed_states().await;
         let ring = self.parts.routing.ring().ok_or(ChangeFailure::NotReady)?;
         let before = ring.topology();

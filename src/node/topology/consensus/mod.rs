@@ -82,7 +82,7 @@ struct UndecidedProposal {
 }
 
 /// Agrees with the other members on the next topology.
-pub struct TopologyConsensus {
+pub(crate) struct TopologyConsensus {
     parts: NodeParts,
     vote_lock: tokio::sync::Mutex<()>,
     proposal_lock: tokio::sync::Mutex<()>,
@@ -91,7 +91,7 @@ pub struct TopologyConsensus {
 }
 
 impl TopologyConsensus {
-    pub fn new(parts: &NodeParts) -> Arc<Self> {
+    pub(crate) fn new(parts: &NodeParts) -> Arc<Self> {
         Arc::new(Self {
             parts: parts.clone(),
             vote_lock: tokio::sync::Mutex::default(),
@@ -102,7 +102,7 @@ impl TopologyConsensus {
 
     /// Tracks downtimes, fetches newer topologies and finishes abandoned proposals, until the node
     /// shuts down.
-    pub async fn run(self: Arc<Self>) {
+    pub(crate) async fn run(self: Arc<Self>) {
         let mut epoch = self.parts.routing.follow_epoch();
         let mut previous_ring = self.parts.routing.ring();
         let mut open_vote = None;
@@ -279,7 +279,7 @@ impl TopologyConsensus {
     /// # Errors
     /// Returns `Refused`, without promising anything, if `epoch` does not follow our current one or
     /// the vote cannot be stored.
-    pub async fn handle_vote(
+    pub(crate) async fn handle_vote(
         &self,
         epoch: Epoch,
         ballot: Ballot,

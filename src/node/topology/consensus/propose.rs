@@ -33,7 +33,7 @@ impl TopologyConsensus {
     /// # Errors
     /// Fails without changing anything if the member with that number is alive, if the instance
     /// lacks features that the cluster uses, or if no node can join right now.
-    pub async fn handle_join_request(
+    pub(crate) async fn handle_join_request(
         &self,
         epoch: Epoch,
         newcomer: Announcement,

@@ -80,7 +80,7 @@ fn weights(eligible: &[&Member]) -> Vec<u64> {
 
 /// Returns the number of slots that each member would own by weight alone, as if every member were
 /// a zone of its own. Slots that cannot be divided evenly go to members that own more already.
-pub fn fair_slot_counts(
+pub(crate) fn fair_slot_counts(
     members: &[Member],
     rf: u8,
     owned: impl Fn(NodeNum) -> usize,
