@@ -43,10 +43,10 @@
 //!   layer's `Options`, such as `node/options.rs`, which also sets the default for tests. Then
 //!   `A3_WRITE_DOCS=1 cargo test --lib config::doc` regenerates `docs/settings.md`.
 //! - **An operation on a key:** follow `Update::Add`. Add a variant in `types/write/update.rs`, and
-//!   the compiler will ask for its effect, the value in its receipt, the result that a retry gets,
-//!   its encoding (with `proto/`), and a new level in `types/topology/features.rs`, which keeps it
-//!   from older nodes. Then let users reach it through `http/kv/patch.rs`,
-//!   `http/kv/batch/operation.rs` and `cli/data/update.rs`.
+//!   the compiler will ask for its effect, the value in its receipt, the result that a retry gets
+//!   and its encoding (with `proto/`). To keep it from nodes of the previous release, add a level in
+//!   `types/topology/features.rs` and check it in `node/kv/conditional/`. Then let users reach it
+//!   through `http/kv/patch.rs`, `http/kv/batch/operation.rs` and `cli/data/update.rs`.
 //! - **A query parameter:** the handler's `parameters!`, as in `http/kv/mod.rs`. Parameter types
 //!   are in `http/request/parameter.rs`. Then run `a3 openapi > openapi/openapi.json`.
 //! - **A consistency level:** `types/level.rs`, the state machines in `protocol/quorum/`, their

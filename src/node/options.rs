@@ -50,7 +50,6 @@ pub struct Options {
 
 impl Options {
     /// Returns the defaults that all tests share: a node that bootstraps a cluster alone.
-    #[doc(hidden)]
     pub fn for_tests() -> Self {
         Self {
             seeds: Vec::new(),
