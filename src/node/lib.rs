@@ -44,7 +44,7 @@ use a3_ports::{
 };
 use a3_protocol::topology::bootstrap::JoinMode;
 use a3_types::{ClusterId, Identity, InstanceId, Level, NodeNum, Topology};
-use futures_util::future::{BoxFuture, join};
+use futures_util::future::{BoxFuture, join3};
 use tokio::time::Instant;
 use tracing::Instrument as _;
 
@@ -219,8 +219,13 @@ impl Node {
         }
         self.gossip.start();
 
-        // Find out whether our clock is wrong before any write is given a timestamp.
-        join(self.parts.clock.wait_for_peer_sample(), self.coordinator.measure_peers()).await;
+        // Before any write, find out whether our clock is wrong, and which members can take part.
+        join3(
+            self.parts.clock.wait_for_peer_sample(),
+            self.coordinator.measure_peers(),
+            peers::outdated::check_releases_at_startup(&self.parts),
+        )
+        .await;
         self.consensus.record_accepted_loss().await?;
 
         if self.parts.routing.is_rebuilding() {
@@ -385,7 +390,13 @@ impl PeerHandler for Node {
     fn deliver(&self, from: NodeNum, instance: Option<InstanceId>, mut batch: Deliveries) {
         if let Some(instance) = instance {
             self.callers.record(from);
-            peers::strangers::refuse_deliveries(&self.parts, from, instance, &mut batch);
+            if let Some(error) = peers::outdated::refusal(&self.parts, from) {
+                for delivery in batch {
+                    delivery.reply_to.send(Err(error.clone()));
+                }
+                return;
+            }
+            peers::strangers::refuse_deliveries(&self.parts.routing, from, instance, &mut batch);
         }
         self.replica.deliver(from, batch);
     }
@@ -396,7 +407,8 @@ impl PeerHandler for Node {
         request: PeerRequest,
     ) -> BoxFuture<'static, Result<PeerReply, PeerError>> {
         Box::pin(async move {
-            peers::strangers::check_request(&self.parts, &from, &request)?;
+            peers::strangers::check_request(&self.parts.routing, &from, &request)?;
+            peers::outdated::check_request(&self.parts, from.node, &request)?;
             if from.node != self.parts.me {
                 self.parts.health.on_call();
             }

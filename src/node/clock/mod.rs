@@ -24,9 +24,6 @@
 //! - Running one cluster clock on monotonic time. It would tolerate a majority of wrong clocks, but
 //!   needs more rules and persistent state.
 //!
-//! During an upgrade, a node does not follow the hybrid clock of a member that predates these
-//! rules, if that clock is far ahead.
-//!
 //! Invariants:
 //! - **No timestamp is ever issued twice**, even if the node crashes or its wall clock is set back.
 //!   Timestamps are issued only up to the reservation on disk, and a restarted node continues above

@@ -49,8 +49,8 @@ pub(crate) async fn run(parts: NodeParts) {
         let measures = measure(&parts, members);
 
         let peers = || members.iter().map(|member| member.node).filter(|node| *node != parts.me);
-        for node in peers() {
-            outdated::check_release(&parts, node);
+        for info in peers().filter_map(|node| parts.directory.info(node)) {
+            outdated::check_release(&parts, &info);
         }
 
         let reachable: Vec<NodeNum> = peers().filter(|n| parts.health.is_reachable(*n)).collect();

@@ -1,70 +1,71 @@
-//! Cuts off members that run a release older than the previous one.
+//! Cuts off members whose [release is outdated](a3_protocol::peers::releases).
 //!
-//! Such a member may misread our messages, and could then apply a retried write twice. So this node
-//! sends it no reads or writes, and refuses the ones that it sends. To the rest of the store this
-//! looks like a partition, which loses nothing. Gossip goes on, so the cut ends once the member has
-//! been upgraded.
+//! This node sends such a member no writes, and refuses its requests for data. To the rest of the
+//! store this looks like a partition, which loses nothing. Gossip and votes go on, so the cut ends
+//! once the member has been upgraded or the feature level has risen.
 
-use a3_types::{FeatureLevel, NodeNum};
+use std::time::Duration;
+
+use a3_ports::{NodeInfo, PeerError, PeerRequest};
+use a3_protocol::peers::releases::why_outdated;
+use a3_types::NodeNum;
+use futures_util::future::join_all;
 
 use crate::parts::NodeParts;
 use crate::shared::event_log::EventKind;
 
-/// The oldest release that can run beside this one, as its major and minor number.
-const PREVIOUS_RELEASE: (u32, u32) = (0, 12);
+/// How long a starting node waits for the members' status reports.
+const STARTUP_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Cuts the member off, or ends the cut, according to its latest status report.
-pub(super) fn check_release(parts: &NodeParts, node: NodeNum) {
-    let info = parts.directory.info(node);
-    let problem = info.and_then(|info| describe_problem(&info.program, info.features));
+/// Asks the members for their releases, since gossip has not reported them yet.
+pub(crate) async fn check_releases_at_startup(parts: &NodeParts) {
+    let Some(topology) = parts.routing.topology() else { return };
+    let peers = topology.members.iter().filter(|member| member.node != parts.me);
+    let infos = join_all(peers.map(|member| parts.fetch_info(member.node, STARTUP_TIMEOUT))).await;
 
-    let has_changed = parts.health.set_outdated(node, problem.is_some());
-    if has_changed && let Some(problem) = problem {
-        tracing::error!("{node} {problem}");
-        parts.events.record(node, EventKind::Membership, problem);
+    for info in infos.iter().flatten() {
+        check_release(parts, info);
     }
 }
 
-/// Says why a member is outdated and what to do about it, or returns `None` if it is not.
-fn describe_problem(release: &str, features: FeatureLevel) -> Option<String> {
-    let mut numbers = release.split('.');
-    let major: u32 = numbers.next()?.parse().ok()?;
-    let minor: u32 = numbers.next()?.parse().ok()?;
+/// Cuts a member off, or ends the cut, according to its status report.
+pub(super) fn check_release(parts: &NodeParts, info: &NodeInfo) {
+    let Some(topology) = parts.routing.topology() else { return };
+    let node = info.stamp.node;
+    let reason = why_outdated(&info.program, topology.features);
 
-    if (major, minor) < PREVIOUS_RELEASE {
-        let (major, minor) = PREVIOUS_RELEASE;
-        Some(format!(
-            "runs release {release}, which is too old to exchange data with this node. Upgrade \
-             every node to {major}.{minor}.0 first, or stop all nodes and upgrade them together"
-        ))
-    } else if (major, minor) == PREVIOUS_RELEASE && features.is_default() {
-        Some(format!(
-            "runs release {release} with FEATURE_LEVEL_MAX=0, so it cannot exchange data with this \
-             node. Remove that setting, and restart the member"
-        ))
-    } else {
-        None
+    let has_changed = parts.health.set_outdated(node, reason.clone());
+    if has_changed && let Some(reason) = reason {
+        tracing::error!("{node} {reason}");
+        parts.events.record(node, EventKind::Membership, reason);
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+/// Returns the error for this sender's requests, if it is outdated.
+pub(crate) fn refusal(parts: &NodeParts, from: NodeNum) -> Option<PeerError> {
+    let reason = parts.health.why_outdated(from)?;
+    Some(PeerError::Refused(format!("{from} {reason}")))
+}
 
-    #[test]
-    fn member_is_outdated_before_the_previous_release_or_at_its_level_zero() {
-        for (release, level, is_outdated) in [
-            ("0.1.0", 0, true),
-            ("0.9.0", 1, true),
-            ("0.11.0", 1, true),
-            ("0.12.0", 0, true),
-            ("0.12.0", 1, false),
-            ("0.13.0-rc.1", 1, false),
-            ("1.0.0", 1, false),
-        ] {
-            let problem = describe_problem(release, FeatureLevel(level));
-
-            assert_eq!(problem.is_some(), is_outdated, "{release} at level {level}");
-        }
+/// Lets an outdated member make only the requests that can end the cut or spread a revocation.
+///
+/// # Errors
+/// Returns `Refused`, with the upgrade step.
+pub(crate) fn check_request(
+    parts: &NodeParts,
+    from: NodeNum,
+    request: &PeerRequest,
+) -> Result<(), PeerError> {
+    match request {
+        PeerRequest::Gossip(_)
+        | PeerRequest::NodeInfo { .. }
+        | PeerRequest::Topology
+        | PeerRequest::DiskReport(_)
+        | PeerRequest::Announce(_)
+        | PeerRequest::Founded { .. }
+        | PeerRequest::Replace { .. }
+        | PeerRequest::Vote { .. }
+        | PeerRequest::Access { .. } => Ok(()),
+        _ => refusal(parts, from).map_or(Ok(()), Err),
     }
 }

@@ -1,32 +1,23 @@
 //! Rejects reads and writes from *strangers*, that is, instances that are not in the topology.
-//! An [outdated](super::outdated) member counts as a stranger too.
 //!
 //! The check applies to requests that carry the current epoch or none at all. Requests from another
 //! epoch pass through and get the normal wrong-epoch reply, which is how a former member learns
 //! that it must stop.
 
 use a3_ports::{Deliveries, Header, PeerError, PeerRequest, Refusal, ReplicaReply};
-use a3_types::{Epoch, InstanceId, NodeNum};
+use a3_types::{InstanceId, NodeNum};
 
-use crate::parts::NodeParts;
+use crate::shared::routing::Routing;
 
-/// Returns the current epoch if this instance is a stranger.
-fn epoch_if_stranger(parts: &NodeParts, node: NodeNum, instance: InstanceId) -> Option<Epoch> {
-    if parts.health.is_outdated(node) {
-        return Some(parts.routing.epoch());
-    }
-    parts.routing.epoch_if_not_member(node, instance)
-}
-
-/// If the sender is a stranger, rejects its requests for the current epoch and removes them from
+/// If the sender is not a member, rejects its requests for the current epoch and removes them from
 /// the batch.
 pub(crate) fn refuse_deliveries(
-    parts: &NodeParts,
+    routing: &Routing,
     from: NodeNum,
     instance: InstanceId,
     batch: &mut Deliveries,
 ) {
-    let Some(epoch) = epoch_if_stranger(parts, from, instance) else { return };
+    let Some(epoch) = routing.epoch_if_not_member(from, instance) else { return };
     for delivery in std::mem::take(batch) {
         if delivery.call.epoch == epoch {
             delivery.reply_to.send(Ok(ReplicaReply::Refused(Refusal::NotMember)));
@@ -39,9 +30,9 @@ pub(crate) fn refuse_deliveries(
 /// Checks that the sender is allowed to make this request.
 ///
 /// # Errors
-/// Returns `Refused` if a stranger tries to read or write records.
+/// Returns `Refused` if an instance that is not a member tries to read or write records.
 pub(crate) fn check_request(
-    parts: &NodeParts,
+    routing: &Routing,
     from: &Header,
     request: &PeerRequest,
 ) -> Result<(), PeerError> {
@@ -71,7 +62,7 @@ pub(crate) fn check_request(
         | PeerRequest::Changes { epoch, .. } => Some(*epoch),
     };
 
-    match epoch_if_stranger(parts, from.node, from.instance) {
+    match routing.epoch_if_not_member(from.node, from.instance) {
         Some(current) if request_epoch.is_none_or(|epoch| epoch == current) => {
             Err(PeerError::Refused("the sender is not a member of the cluster".into()))
         }

@@ -51,8 +51,8 @@ struct PeerEntry {
     liveness: Option<Liveness>,
     /// When gossip stopped reporting the peer as alive.
     missing_since: Option<Instant>,
-    /// Whether the peer's release is too old to exchange data with this node.
-    is_outdated: bool,
+    /// Why the peer's release cannot exchange data with this node, if that is so.
+    why_outdated: Option<String>,
 }
 
 impl PeerHealthTable {
@@ -81,21 +81,23 @@ impl PeerHealthTable {
         }
 
         match self.entries.lock().get(&node) {
-            Some(entry) if entry.is_outdated => Reachability::Disconnected,
+            Some(entry) if entry.why_outdated.is_some() => Reachability::Disconnected,
             Some(entry) => entry.health.reachability(),
             None => PeerHealth::default().reachability(),
         }
     }
 
-    pub(crate) fn is_outdated(&self, node: NodeNum) -> bool {
-        self.entries.lock().get(&node).is_some_and(|entry| entry.is_outdated)
+    pub(crate) fn why_outdated(&self, node: NodeNum) -> Option<String> {
+        self.entries.lock().get(&node)?.why_outdated.clone()
     }
 
-    /// Notes whether the peer's release is too old. Returns whether that has changed.
-    pub(crate) fn set_outdated(&self, node: NodeNum, is_outdated: bool) -> bool {
+    /// Notes why the peer is outdated, or that it is not. Returns whether that has changed.
+    pub(crate) fn set_outdated(&self, node: NodeNum, reason: Option<String>) -> bool {
         let mut entries = self.entries.lock();
         let entry = entries.entry(node).or_default();
-        std::mem::replace(&mut entry.is_outdated, is_outdated) != is_outdated
+        let has_changed = entry.why_outdated != reason;
+        entry.why_outdated = reason;
+        has_changed
     }
 
     fn with_peer<T>(&self, node: NodeNum, read: impl FnOnce(&PeerHealth) -> T) -> T {

@@ -8,6 +8,7 @@ pub mod latency;
 pub mod median_clock;
 pub mod patience;
 pub mod reached;
+pub mod releases;
 pub mod round_trip;
 pub mod service;
 pub mod timeline;

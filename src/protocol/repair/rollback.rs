@@ -51,7 +51,7 @@ pub struct ReceivedMarks {
     /// The sender's own mark.
     pub mark: Option<u64>,
     /// The highest disk mark that the sender has seen from the recipient. It is `None` if the
-    /// message was not addressed to this instance or came from an older release.
+    /// message was not addressed to this instance.
     pub remembered: Option<u64>,
 }
 

@@ -9,6 +9,8 @@ mod member_table;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use a3_protocol::peers::releases::why_outdated;
+use a3_types::FeatureLevel;
 use a3_types::text::pluralize;
 use clap::Args;
 use futures_util::future::join_all;
@@ -360,7 +362,13 @@ fn member_failure(member: &MemberBody, node: &NodeReport, cluster: &ClusterBody)
         return Some(format!("{id} is not ready: {}", node.failing_checks.join(", ")));
     }
     if !member.reachable {
-        return Some(format!("{id} is unreachable from {}", cluster.node));
+        let level = FeatureLevel(cluster.features);
+        return Some(
+            match member.program.as_ref().and_then(|release| why_outdated(release, level)) {
+                Some(reason) => format!("{id} {reason}"),
+                None => format!("{id} is unreachable from {}", cluster.node),
+            },
+        );
     }
 
     // If the member could not be queried, rely on the state that it last gossiped.

@@ -38,8 +38,6 @@
 //! purge floor would block read repair. Such a member therefore fetches first. Then, in the leaves
 //! that it requested from every source, it drops the rows below the floor that no source sent.
 //!
-//! Releases too old to compare slots cannot serve as sources.
-//!
 //! Invariants:
 //! - The source reads its floor after its hashes. If a tombstone was purged before the hashes were
 //!   read, the floor covers it.
