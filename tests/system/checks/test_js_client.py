@@ -12,7 +12,7 @@ import pytest
 from browser import browsing
 from cluster import ROOT, Cluster, check, download, program, run, say
 from packages import node_app, use_oldest_runtimes
-from release import COMMITS
+from release import KEYV_VERSIONS, Release, since
 
 PACKAGE = pathlib.Path(ROOT, "clients", "js")
 SESSIONS, KEYV = "express-session@1.19.0", "keyv@5.6.0"
@@ -102,7 +102,7 @@ def test_keyv_races() -> None:
     say(run("node", "--test-reporter=spec", "keyv-races.test.mjs", timeout=300))
 
 
-@pytest.mark.parametrize("version", ["4.5.4", "5.6.0", "6.2.0"])
+@pytest.mark.parametrize("version", KEYV_VERSIONS)
 def test_keyv_versions(version: str) -> None:
     """The README's example, namespaces and batches with each supported version of Keyv."""
     install(SESSIONS, f"keyv@{version}")
@@ -111,15 +111,16 @@ def test_keyv_versions(version: str) -> None:
     beside_cluster("node", "--test-reporter=spec", "keyv-versions.test.mjs")
 
 
-@pytest.mark.parametrize("version", ["4.5.4", "5.6.0", "6.2.0"])
+@pytest.mark.parametrize("version", KEYV_VERSIONS)
 def test_keyv_upgrade(version: str) -> None:
     """Each supported version of Keyv reads what the released clients stored."""
     install(SESSIONS, f"keyv@{version}")
-    for release in ("0.5.0", "0.6.0"):
-        archive = os.path.abspath(f"{release}.tar")
-        run("git", "archive", "--output", archive, f"{COMMITS[release]}:clients/js", cwd=ROOT)
-        shutil.unpack_archive(archive, release)
-    beside_cluster("node", "--test-reporter=spec", "keyv-upgrade.test.mjs")
+    os.mkdir("exports")
+    for release in since("0.5.0"):
+        os.mkdir(release)
+        exports = Release(release, pathlib.Path(release)).unpack("keyv")
+        shutil.copy(exports / f"{version}.ndjson", f"exports/{release}.ndjson")
+    say(run("node", "--test-reporter=spec", "keyv-upgrade.test.mjs", timeout=300))
 
 
 def test_jest() -> None:

@@ -73,11 +73,11 @@ class Lab:
     def data_dirs(self) -> list[Path]:
         return [self.directory / f"node{number}" for number in (1, 2, 3)]
 
-    def start(self, executable: str | None = None) -> bool:
+    def start(self) -> bool:
         """Returns whether the cluster became ready."""
         log = self.directory.with_suffix(".log")
         log.unlink(missing_ok=True)
-        process = spawn([executable or program(), "dev", "--dir", str(self.directory), "--base-port", str(self.port)], log)
+        process = spawn([program(), "dev", "--dir", str(self.directory), "--base-port", str(self.port)], log)
         self.cluster = DevCluster(program(), self.directory, self.port, process)
 
         wait_until("a3 dev is ready or has exited", lambda: process.poll() is not None or "ready in" in log.read_text(), 90)
@@ -238,10 +238,13 @@ def test_undo_rename(lab: Lab) -> None:
 def test_copy_link_back(lab: Lab, tmp_path: Path, last_run: str) -> None:
     """After the logs were deleted, copying their links back is advised only if that keeps every key."""
     lab.kill()
-    assert lab.start(None if last_run == "current" else Release(last_run, tmp_path).program), lab.output
-    with checkpoints_blocked(lab.data_dirs() if last_run == "current" else []):
-        lab.put(LATE_KEYS)
-        lab.kill()
+    if last_run == "current":
+        assert lab.start(), lab.output
+        with checkpoints_blocked(lab.data_dirs()):
+            lab.put(LATE_KEYS)
+            lab.kill()
+    else:
+        lab.directory = Release(last_run, tmp_path).unpack("outdated-links")
     for node in lab.data_dirs():
         MISHAPS["remove-log"].act(node)
 
@@ -255,17 +258,11 @@ def test_copy_link_back(lab: Lab, tmp_path: Path, last_run: str) -> None:
 
 
 def test_stranded_by_release(lab: Lab, tmp_path: Path) -> None:
-    """Release 0.6.0 sets all inspected databases aside. The runbook's export brings their keys into a new cluster."""
-    lab.kill()
-    for node in lab.data_dirs():
-        MISHAPS["tables"].act(node)
-    command = [Release("0.6.0", tmp_path).program, "dev", "--dir", str(lab.directory), "--base-port", str(lab.port)]
-    lab.cluster.process = spawn(command, tmp_path / "release.log")
-    pattern = "*/node*/a3.db.damaged-*[0-9]"
-    wait_until("all databases are set aside", lambda: len(list(tmp_path.glob(pattern))) == 3, 30)
+    """Release 0.6.0 has set all inspected databases aside. The runbook's export brings their keys into a new cluster."""
     lab.stop()
+    databases = Release("0.6.0", tmp_path).unpack("stranded").glob("node*/a3.db.damaged-*[0-9]")
 
-    lab.output = "\n".join(f"a3 export --backup '{file}' | a3 import -" for file in tmp_path.glob(pattern))
+    lab.output = "\n".join(f"a3 export --backup '{file}' | a3 import -" for file in databases)
     start_over(lab, [])
 
     assert not lab.missing(KEYS)

@@ -1,16 +1,23 @@
 """Data from every release is still readable, and every released interface still exists. The fixtures are in tests/released/."""
 
 import base64
+import contextlib
 import csv
 import json
 import os
+import pathlib
 import shutil
+import time
 from typing import Any
 
 import interface
 import pytest
-from cluster import Client, Cluster, Failed, Node, check, program, run, say, wait_until
+from cluster import Answer, Client, Cluster, Failed, Node, check, create_token, program, run, say, wait_until
+from faults.clocks import Skewed
+from faults.disks import small_disk
 from faults.healing import in_step
+from faults.registers import DISK_MIB, create_session
+from faults.room import used
 from release import Release, record, since
 
 # The problem codes of earlier releases, which interface.json does not list.
@@ -45,11 +52,20 @@ def same_records(node: Node, expected: dict[bytes, dict[str, Any]], what: str) -
     say(f"  ok  {what}: {len(expected)} keys are unchanged on {node.name}")
 
 
-def released_cluster(release: Release) -> Cluster:
-    cluster = Cluster(rf=2, REQUEST_TIMEOUT="10s")
+def released_cluster(directory: pathlib.Path, count: int = 3, rf: int = 2, **settings: str) -> Cluster:
+    """Returns a stopped cluster with copies of a fixture's data directories."""
+    cluster = Cluster(count, rf, REQUEST_TIMEOUT="10s", **settings)
     for node in cluster.nodes:
-        shutil.copytree(release.path(f"node{node.num}"), node.data)
+        shutil.copytree(directory / f"node{node.num}", node.data)
     return cluster
+
+
+def turn_back_clocks(cluster: Cluster, directory: pathlib.Path) -> None:
+    """Makes the nodes start shortly after the fixture was written, for data that would have expired by today."""
+    stopped_at = (directory / "node1" / "identity").stat().st_mtime
+    clock = Skewed(cluster, int(stopped_at + 10 - time.time()))
+    for node in cluster.nodes:
+        node.settings.update(clock.env)
 
 
 def converge(cluster: Cluster) -> None:
@@ -61,7 +77,7 @@ def converge(cluster: Cluster) -> None:
 def test_directories(release: Release) -> None:
     """A cluster starts from a release's data directories with its identity and every record intact."""
     expected = release.expected()
-    with released_cluster(release) as cluster:
+    with released_cluster(release.folder) as cluster:
         same_records(cluster.nodes[0], expected, "released directories")
         for node in cluster.nodes:
             with open(os.path.join(release.path(f"node{node.num}"), "identity")) as file:
@@ -71,10 +87,129 @@ def test_directories(release: Release) -> None:
         etags_guard(cluster, expected)
 
 
+@pytest.mark.parametrize("absent_name", ["n1", "n2", "n3"])
+@pytest.mark.parametrize("release", ["0.1.0", "0.2.0"], indirect=True)
+def test_member_down(release: Release, absent_name: str) -> None:
+    """A cluster stays at feature level 0 while a member is down. Requests work or are refused clearly, and nothing is lost."""
+    expected = release.expected()
+    with contextlib.closing(released_cluster(release.folder)) as cluster:
+        [absent] = [node for node in cluster.nodes if node.name == absent_name]
+        running = [node.start() for node in cluster.others(absent)]
+        for node in running:
+            node.wait_ready()
+        for node in running:
+            same_records(node, expected, f"without {absent.name}")
+        check(running[0].ask("GET", "/cluster").json()["features"] == 0, "the cluster is at feature level 0")
+
+        changed = write_plainly(running)
+        locks = {key.decode(): answer["etag"] for key, answer in expected.items() if key.startswith(b"lock/")}
+        first_answers = {key: take_lock(running[0], key, etag) for key, etag in locks.items()}
+        check_conditional_writes(running[1], absent, locks, first_answers)
+        check_updates_are_refused(running[0])
+
+        absent.start()
+        cluster.wait_ready()
+        wait_until("the feature level has risen", lambda: all(map(has_all_features, cluster.nodes)), 30)
+
+        for key, etag in locks.items():
+            first, retry = first_answers[key], take_lock(absent, key, etag)
+            assert retry.ok, (key, retry)
+            assert not first.ok or retry.version == first.version, (key, first, retry)
+        converge(cluster)
+        untouched = {key: answer for key, answer in expected.items() if key.decode(errors="replace") not in changed | locks}
+        same_records(absent, untouched, f"after {absent.name} has returned")
+        for key, value in (changed | dict.fromkeys(locks, b"taken")).items():
+            answer = absent.get(key, consistency="all")
+            assert (answer.body if answer.status != 404 else None) == value, (key, answer)
+        check(absent.ask("PATCH", "/kv/counter?add=1").json()["value"] == 1, "updates work, and the refused one has left no trace")
+
+
+def write_plainly(nodes: list[Node]) -> dict[str, bytes | None]:
+    """Creates, overwrites and deletes keys, and returns their new values."""
+    writer, reader = nodes
+    listed = [item["key"] for item in writer.ask("GET", "/kv?prefix=plain/&limit=20").json()["items"]]
+    values: dict[str, bytes | None] = {f"new/{number}": b"created" for number in range(10)}
+    values |= dict.fromkeys(listed[:10], b"overwritten")
+    values |= dict.fromkeys(listed[10:])
+
+    for key, value in values.items():
+        written = writer.put(key, value) if value else writer.delete(key)
+        assert written.ok, (key, written)
+        found = reader.get(key)
+        assert (found.body if found.status != 404 else None) == value, (key, found)
+    check(len(values) == 30, "a listing and 30 plain writes succeed, and the other node reads them")
+    return values
+
+
+def take_lock(node: Node, key: str, etag: str) -> Answer:
+    return node.put(key, b"taken", {"If-Match": etag, "Idempotency-Key": key}, timeout="3s")
+
+
+def check_conditional_writes(node: Node, absent: Node, etags: dict[str, str], answers: dict[str, Answer]) -> None:
+    """With two replicas, a conditional write needs both. If it has them, it is applied once."""
+    for key, answer in answers.items():
+        if absent.name in node.ask("GET", f"/cluster/placement?key={key}").json()["home_replicas"]:
+            assert answer.outcome == "not_applied", (key, answer)
+            assert absent.name in answer.json()["detail"], (key, answer)
+        else:
+            assert answer.ok, (key, answer)
+            assert take_lock(node, key, etags[key]).version == answer.version, key
+            assert node.put(key, b"stolen", {"If-Match": etags[key]}).status == 412, key
+
+    applied_count = sum(answer.ok for answer in answers.values())
+    check(0 < applied_count < len(answers), f"{applied_count} conditional writes are applied once, and the others name {absent.name}")
+
+
+def check_updates_are_refused(node: Node) -> None:
+    """Any refusal will do, because the counter's replicas may include the member that is down."""
+    answer = node.ask("PATCH", "/kv/counter?add=1")
+    check(answer.outcome == "not_applied", f"an update is refused: {answer}")
+
+
+def has_all_features(node: Node) -> bool:
+    cluster = node.ask("GET", "/cluster").json()
+    return bool(cluster["features"] == cluster["features_supported"])
+
+
+def test_retries(release: Release) -> None:
+    """A write that the release has applied is retried after the upgrade. It gets the original result, and changes nothing."""
+    directory = release.unpack("retries")
+    results = json.loads((directory / "results.json").read_text())
+    cluster = released_cluster(directory, count=1, rf=1)
+    turn_back_clocks(cluster, directory)
+
+    with cluster:
+        [node] = cluster.nodes
+        before = node.get("key")
+        answers = {name: node.put("key", name, {"Idempotency-Key": name}) for name in results}
+
+        assert {name: [answer.status, answer.version] for name, answer in answers.items()} == results
+        assert node.get("key").version == before.version
+
+
+@pytest.mark.parametrize("release", ["0.3.0"], indirect=True)
+def test_full_of_copies(release: Release) -> None:
+    """A node whose disk is full of expired session values reclaims the space after the upgrade."""
+    directory = release.unpack("full")
+    cluster = Cluster(count=1, rf=1)
+    turn_back_clocks(cluster, directory)
+    [node] = cluster.nodes
+
+    with small_disk(DISK_MIB) as disk:
+        node.data = shutil.copytree(directory / "node1", os.path.join(disk, "node"))
+        check(used(node) > 0.8, f"the release's directory fills {used(node):.0%} of the disk")
+
+        with cluster:
+            wait_until("the disk space is reclaimed", lambda: used(node) < 0.4, 60)
+            check(create_session(node, 10_000).ok, f"the node accepts new sessions, with {used(node):.0%} of the disk in use")
+            check(node.ask("PATCH", "/kv/kept?ttl=1h").ok, "the value without an expiry time can still be updated")
+            check(node.get("kept").body == b"kept " * 10_000, "that value is intact")
+
+
 def test_node_backup(release: Release) -> None:
     """A lost node is restored from a node backup made by an earlier release."""
     expected = release.expected()
-    with released_cluster(release) as cluster:
+    with released_cluster(release.folder) as cluster:
         lost, *others = cluster.nodes
         converge(cluster)
         lost.kill()
@@ -145,6 +280,63 @@ def records(path: str) -> dict[bytes, dict[str, Any]]:
     with open(path, encoding="utf-8", newline="") as file:
         lines = csv.DictReader(file) if path.endswith(".csv") else map(json.loads, file)
         return {base64.b64decode(line.get("key_base64") or "") or line["key"].encode(): line for line in lines if "end" not in line}
+
+
+# --- CA files and access tokens ---------------------------------------------------------------------------------------
+
+
+def status_with(token: str, node: Node, path: str) -> int:
+    return int(node.ask("GET", path, headers={"Authorization": f"Bearer {token}"}).status)
+
+
+def check_tokens(cluster: Cluster, tokens: dict[str, str]) -> None:
+    for node in cluster.nodes:
+        assert status_with(tokens["admin"], node, "/tokens") == 200
+        assert status_with(tokens["reader"], node, "/kv/shared/greeting") == 200
+        assert status_with(tokens["reader"], node, "/kv/private") == 403
+        assert status_with(tokens["revoked"], node, "/kv/shared/greeting") == 401
+    say("  ok  every node honors the permissions of the released tokens, and rejects the revoked one")
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("release", since("0.2.0"), indirect=True)
+def test_secured(release: Release) -> None:
+    """A secured cluster starts from a release's directories and CA file. Its tokens, revocations and certificate still apply."""
+    directory = release.unpack("secured")
+    ca = str(directory / "ca.pem")
+    tokens = json.loads((directory / "tokens.json").read_text())
+    Client.token = tokens["admin"]
+
+    with released_cluster(directory, CLUSTER_CA=ca) as cluster:
+        first = cluster.nodes[0]
+        check_tokens(cluster, tokens)
+
+        client = {**os.environ, "A3_TOKEN": tokens["reader"], "A3_CA_FILE": str(directory / "certificate.pem")}
+        value = run(program(), "get", "shared/greeting", "--host", f"https://127.0.0.1:{first.http}", env=client)
+        check(value == "hello", "a client with the released certificate trusts the node")
+
+        new_token = create_token(first, ca, "new", "--admin")
+        check(status_with(new_token, first, "/tokens") == 200, "the released CA file signs a new token")
+
+        [reader] = [token for token in first.ask("GET", "/tokens").json()["tokens"] if token["name"] == "reader"]
+        assert first.ask("DELETE", f"/tokens/{reader['id']}").ok
+        check(status_with(tokens["reader"], first, "/kv/shared/greeting") == 401, "a released token can be revoked")
+
+
+@pytest.mark.parametrize("release", since("0.3.0"), indirect=True)
+def test_secured_backup(release: Release) -> None:
+    """The tokens and revocations in a release's backup carry over to a new cluster with the same CA."""
+    directory = release.unpack("secured")
+    ca = str(directory / "ca.pem")
+
+    with contextlib.closing(Cluster(CLUSTER_CA=ca, REQUEST_TIMEOUT="10s")) as cluster:
+        first, *_ = [node.start() for node in cluster.nodes]
+        Client.token = create_token(first.wait_ready(), ca, "new", "--admin")
+        cluster.wait_ready()
+
+        run(program(), "restore", str(directory / "cluster-backup"), "--host", first.url, env={**os.environ, "CLUSTER_CA": ca})
+
+        check_tokens(cluster, json.loads((directory / "tokens.json").read_text()))
 
 
 # --- what scripts and dashboards use ----------------------------------------------------------------------------------

@@ -34,6 +34,7 @@ COMMITS = {
 PREVIOUS = list(COMMITS)[-1]
 BINARIES = pathlib.Path(ROOT, "target", "releases")
 RELEASED = pathlib.Path(ROOT, "tests", "released")
+KEYV_VERSIONS = ["4.5.4", "5.6.0", "6.2.0"]
 
 
 def since(first: str) -> list[str]:
@@ -54,6 +55,13 @@ class Release:
 
     def path(self, name: str) -> str:
         return str(self.folder / name)
+
+    def unpack(self, fixture: str) -> pathlib.Path:
+        """Unpacks one of the release's other archives, such as `secured`, into a directory of that name."""
+        directory = self.folder / fixture
+        directory.mkdir()
+        run("tar", "-xf", str(RELEASED / self.version / f"{fixture}.tar.xz"), "-C", str(directory))
+        return directory
 
     def expected(self) -> dict[bytes, dict[str, Any]]:
         """What a GET of each key should return today, allowing for values that have expired since the release."""
