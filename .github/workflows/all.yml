@@ -19,7 +19,7 @@ jobs:
     with:
       step: ${{ matrix.step }}
 
-  # Builds the earlier releases that are not cached yet.
+  # Builds the previous release, unless it is cached.
   releases:
     uses: ./.github/workflows/gate.yml
     with:

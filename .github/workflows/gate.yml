@@ -30,7 +30,7 @@ jobs:
     steps:
       - uses: actions/checkout@v7
         with:
-          fetch-depth: 0 # The releases are built from their commits.
+          fetch-depth: 0 # The previous release is built from its commit.
           persist-credentials: false
       - uses: mamba-org/setup-micromamba@v3
       - name: Prepare the container
@@ -38,13 +38,12 @@ jobs:
           rustup component add clippy rustfmt
           rustup target add x86_64-unknown-linux-musl
           git config --global --add safe.directory '*'
-      # The file lists the commits. After a new release, the cache for the earlier ones is still used.
+      # The file in the key names the commit of the previous release.
       - if: inputs.step == 'releases' || inputs.step == 'system'
         uses: actions/cache@v5
         with:
           path: target/releases
           key: releases-${{ hashFiles('tests/system/shared/release.py') }}
-          restore-keys: releases-
       - run: .ci/run ${STEP:+"$STEP"}
         env:
           STEP: ${{ inputs.step }}

@@ -65,7 +65,7 @@ def release(request: pytest.FixtureRequest, tmp_path: pathlib.Path) -> Release:
 
 
 def name_of(item: pytest.Item | pytest.TestReport) -> tuple[str, str]:
-    """Returns the check and case names: `test_upgrade.py::test_too_late[0.2.0]` is `upgrade too-late:0.2.0`.
+    """Returns the check and case names: `test_released.py::test_node_backup[0.2.0]` is `released node-backup:0.2.0`.
 
     If a function is named after its file, the case is just its parameter: `faults pause`.
     """
@@ -76,7 +76,7 @@ def name_of(item: pytest.Item | pytest.TestReport) -> tuple[str, str]:
 
 
 def has_name(item: pytest.Item, name: str) -> bool:
-    """Whether a name such as `upgrade`, `upgrade too-late` or `upgrade 0.2.0` includes this case."""
+    """Whether a name such as `upgrade`, `upgrade rolling` or `released 0.2.0` includes this case."""
     check, case = name_of(item)
     return name.strip() in (check, *(f"{check} {part}" for part in (case, *case.split(":"))))
 

@@ -6,6 +6,7 @@ import itertools
 import os
 import pathlib
 import random
+import shutil
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor, wait
@@ -17,7 +18,7 @@ from apps.model import Model
 from apps.remote import KINDS, Project, Raised, Remote
 from cluster import Cluster, aim, check, create_token, note, program, run, wait_until
 from faults.network import Network
-from release import Release
+from packages import CLIENTS, LEFT_BY_TOOLS
 
 T = TypeVar("T")
 LATE = [Fate("held", "silence"), Fate("held", "reset"), Fate("held", "502")]
@@ -114,16 +115,25 @@ def test_model(project: Project, options: argparse.Namespace, copies: int) -> No
             assert not running.result(), running.result()
 
 
+def project_with_bug(folder: pathlib.Path, right: str, wrong: str) -> Project:
+    """Installs both packages, with the same piece of their code replaced."""
+    clients = shutil.copytree(CLIENTS, folder / "clients", ignore=LEFT_BY_TOOLS)
+    for sources in ("js/lib/*.js", "python/a3_store/*.py"):
+        [file] = [file for file in clients.glob(sources) if right in file.read_text()]
+        file.write_text(file.read_text().replace(right, wrong))
+    return Project(folder, clients)
+
+
 def test_model_can_fail(tmp_path: pathlib.Path) -> None:
-    """The gate's random program catches a bug in every 0.4.0 client: a delayed attempt can undo a later write."""
-    project = Project(tmp_path, Release("0.4.0", tmp_path).clients())
+    """The gate's random program catches clients that send no deadline, so that a delayed attempt can undo a later write."""
+    project = project_with_bug(tmp_path, '"A3-Deadline"', '"Ignored"')
     with Cluster() as cluster:
         assert all(with_each(lambda kind: random_program(project, kind, cluster, 1, 20)))
 
 
 def test_overlap_can_fail(tmp_path: pathlib.Path) -> None:
-    """The overlapping program catches a bug in every 0.5.0 client: all held writes are released at once."""
-    project = Project(tmp_path, Release("0.5.0", tmp_path).clients())
+    """The overlapping program catches clients that release all held writes at once."""
+    project = project_with_bug(tmp_path, "POSITION_MAX = 256", "POSITION_MAX = 0")
     with Cluster() as cluster:
         assert all(with_each(lambda kind: overlapping_program(project, kind, cluster, 1, 20)))
 
@@ -146,8 +156,8 @@ def test_wrong_clock(project: Project) -> None:
 
 @pytest.mark.parametrize("scheme", ["http", "https"])
 def test_packet_loss(project: Project, scheme: str) -> None:
-    """An abandoned request leaves nothing for TCP to retransmit. Uses 0.4.0 nodes because they ignore deadlines."""
-    cluster = Cluster(executable=Release("0.4.0", project.folder).program)
+    """An abandoned request leaves nothing for TCP to retransmit."""
+    cluster = Cluster()
     with Network() as network, contextlib.closing(cluster):
         ca = cluster.start_for_load(is_secured=scheme == "https")
         port, variables = cluster.nodes[0].http, {}

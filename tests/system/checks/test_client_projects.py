@@ -1,4 +1,4 @@
-"""Tests web projects that use a module-level client, and the client packages' compatibility with earlier releases."""
+"""Tests web projects that use a module-level client, and the client packages' compatibility with the previous release."""
 
 import os
 import pathlib
@@ -10,7 +10,7 @@ import pytest
 from browser import browsing
 from cluster import ROOT, Cluster, check, program, run
 from packages import CLIENTS, node_app, python_app
-from release import Release, since
+from release import PREVIOUS, Release
 
 EXPRESS = ("express@5.3.0", "express-session@1.19.0")
 FLASK_TEST = """
@@ -219,10 +219,9 @@ def test_logins(tmp_path: pathlib.Path) -> None:
 
 
 @pytest.mark.parametrize("older", ["clients", "server"])
-@pytest.mark.parametrize("version", since("0.4.0"))
-def test_previous_release(tmp_path: pathlib.Path, version: str, older: str) -> None:
+def test_previous_release(tmp_path: pathlib.Path, older: str) -> None:
     """Released clients pass their tests against the current server, and current clients pass against the released server."""
-    release = Release(version, tmp_path)
+    release = Release(PREVIOUS, tmp_path)
     clients, server = (release.clients(), program()) if older == "clients" else (CLIENTS, release.program)
     os.environ["A3_BINARY"] = server
     for language in ("js", "python"):

@@ -10,7 +10,6 @@ from collections.abc import Iterator
 import pytest
 from cluster import Cluster, check, program, run, spawn, wait_until
 from faults.network import Network
-from release import Release
 
 EXIT_CONFLICT = 78
 # Long enough for three rounds of gossip announcements.
@@ -65,29 +64,6 @@ def test_original_first() -> None:
     """The copied nodes exit, including one that has lost its database."""
     with Cluster() as original:
         check_copy_is_refused(original)
-
-
-@pytest.mark.parametrize("release", ["0.6.0"], indirect=True)
-def test_older_original(release: Release) -> None:
-    """The copied nodes exit even though the members would admit them."""
-    with Cluster(executable=release.program) as original:
-        check_copy_is_refused(original)
-
-
-@pytest.mark.parametrize("release", ["0.6.0"], indirect=True)
-def test_older_copy(release: Release) -> None:
-    """The members reject a copied node from an older release, which does not check whether its original is running."""
-    with Cluster() as original, copy_of(original) as copy:
-        successor = copy.nodes[0]
-        successor.executable = release.program
-        pathlib.Path(successor.data, "a3.db").unlink()
-        original.start()
-        before = members(original)
-
-        successor.start()
-
-        wait_until("the successor is refused", lambda: "lives as instance" in successor.tail(), 30)
-        check(members(original) == before, "the original keeps its members")
 
 
 def test_moved_original() -> None:

@@ -18,12 +18,12 @@ from typing import Any
 import pytest
 from apps.remote import Project
 from cluster import Answer, Cluster, Node, aim, check, debian, program, run, wait_until
-from release import Release
+from release import PREVIOUS, Release
 from sites import SITES, Sites
 
 # Takes the name of an operation, a key and a value.
 Call = Callable[[str, str, object], Any]
-PACKAGES = ("blocking", "js", "blocking 0.7.0", "js 0.7.0")
+PACKAGES = ("blocking", "js", "blocking released", "js released")
 TOOLS = ("curl", "cli", *PACKAGES)
 INCREMENTS_PER_CLIENT = 4
 COUNTERS_PER_WRITER = 6
@@ -45,15 +45,15 @@ class Tools:
         debian("curl", "curl")
         self.folder = folder
         self.current = Project(folder / "current")
-        self.released = Project(folder / "released", Release("0.7.0", folder).clients())
+        self.released = Project(folder / "released", Release(PREVIOUS, folder).clients())
 
     @contextlib.contextmanager
     def connect(self, tool: str, nodes: list[Node], site: int) -> Iterator[Call]:
         """Yields a client that knows `nodes`, and prefers the one at `site`."""
         urls = [node.url for node in sorted(nodes, key=lambda node: node.num != site)]
         if tool in PACKAGES:
-            kind, _, version = tool.partition(" ")
-            with (self.released if version else self.current).client(kind, urls) as client:
+            kind, _, is_released = tool.partition(" ")
+            with (self.released if is_released else self.current).client(kind, urls) as client:
                 yield client
         else:
             commands: dict[str, Callable[..., Any]] = {"curl": self.curl, "curl-idempotent": self.idempotent_curl, "cli": self.cli}
@@ -432,10 +432,10 @@ def test_outages(round_trip_ms: int, rf: int) -> None:
                 check(total == WRITES_PER_OUTAGE // 2, f"the counters add up to {total}")
 
 
-@pytest.mark.parametrize("release", ["0.7.0", "0.8.0"], indirect=True)
-def test_upgrade(release: Release, rf: int) -> None:
+@pytest.mark.parametrize("distance", ["slow", "distant"])
+def test_upgrade(tmp_path: pathlib.Path, distance: str, rf: int) -> None:
     """A counter on a slow or distant node stays exact during an upgrade, so old and new nodes must agree on its proposer."""
-    layout = slow_n3 if release.version == "0.7.0" else distant_sites
+    layout = slow_n3 if distance == "slow" else distant_sites
     is_finished = threading.Event()
     sums: list[int] = []
 
@@ -443,7 +443,7 @@ def test_upgrade(release: Release, rf: int) -> None:
         while not is_finished.is_set():
             sums.append(increment_once(node, key))
 
-    with layout(rf, release.program) as (_, cluster), ThreadPoolExecutor() as pool:
+    with layout(rf, Release(PREVIOUS, tmp_path).program) as (_, cluster), ThreadPoolExecutor() as pool:
         key = key_proposed_by_n3(cluster, "counter")
         clients = [pool.submit(count, node, key) for node in cluster.nodes]
         try:
@@ -462,11 +462,11 @@ def test_upgrade(release: Release, rf: int) -> None:
 
 
 def increment_once(node: Node, key: str) -> int:
-    """Retries an increment until it is acknowledged, and returns the sum. The old nodes need the explicit timeout."""
+    """Retries an increment until it is acknowledged, and returns the sum."""
     headers = {"Idempotency-Key": str(uuid.uuid4())}
 
     def attempt() -> int | None:
-        response = node.ask("PATCH", f"/kv/{key}?add=1&timeout=5s", headers=headers)
+        response = node.ask("PATCH", f"/kv/{key}?add=1", headers=headers)
         return response.json()["value"] if response.ok else None
 
     return int(wait_until("the increment is acknowledged", attempt, 300))

@@ -212,7 +212,7 @@ class Reader:
 def readers() -> Iterator[object]:
     for page in PAGES:
         for heading, examples in sections(pathlib.Path(ROOT, page)).items():
-            # The `upgrade` check runs the downgrade examples with the released binaries.
+            # The `upgrade` check runs the downgrade examples with the released binary.
             if heading != "Downgrading" and not all(map(typed_elsewhere, examples)):
                 name = f"{page.removeprefix('docs/').removesuffix('.md')}:{slug(heading)}"
                 yield pytest.param(Reader(page, examples), id=name)

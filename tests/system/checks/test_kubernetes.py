@@ -29,10 +29,11 @@ from typing import Any
 import pytest
 from cluster import ROOT, Failed, Skipped, check, run, say, wait_until
 from pages import difference, sections
-from release import COMMITS
+from release import COMMITS, PREVIOUS, RELEASED
 
 pytestmark = pytest.mark.no_program
 
+CREATE_OLDEST_SECRET = f"kubectl apply -f '{RELEASED}/0.3.0/chart-ca.yaml'"
 PAGE = pathlib.Path(ROOT, "docs", "operations", "kubernetes.md")
 # These sections have their own test cases. The `life` case runs all the others.
 APART = VOLUMES, UNDO, NEW_CA = "Larger volumes", "Undoing a mistake", "Rotating the CA"
@@ -80,8 +81,8 @@ class Shell:
         say(f"  ok  {heading}")
 
     def old_chart(self) -> str:
-        """Unpacks the 0.3.0 chart and returns its path."""
-        self.run(f"git -C '{ROOT}' archive --prefix old/ {COMMITS['0.3.0']} packaging/helm grafana | tar -x")
+        """Unpacks the previous release's chart and returns its path."""
+        self.run(f"git -C '{ROOT}' archive --prefix old/ {COMMITS[PREVIOUS]} packaging/helm grafana | tar -x")
         return "old/packaging/helm"
 
     def type_until(self, last: str, more: str = "") -> None:
@@ -254,11 +255,11 @@ def test_life(tmp_path: pathlib.Path) -> None:
 def test_rendered(tmp_path: pathlib.Path) -> None:
     """Rendering the chart again does not replace the CA, even one created by the 0.3.0 chart."""
     with namespace(tmp_path) as shell:
-        apply = "helm template a3 {} --set image=unused --show-only templates/ca.yaml | kubectl apply -f -"
-        for first in ("packaging/helm", shell.old_chart()):
-            ca = shell.run(f"{apply.format(first)} >&2 && {CA}")
+        apply = "helm template a3 packaging/helm --set image=unused --show-only templates/ca.yaml | kubectl apply -f -"
+        for first in (apply, CREATE_OLDEST_SECRET):
+            ca = shell.run(f"{first} >&2 && {CA}")
             for options in ("", " --server-side --force-conflicts"):
-                shell.refuses(apply.format("packaging/helm") + options, "field is immutable")
+                shell.refuses(apply + options, "field is immutable")
             check(shell.run(CA) == ca, f"the CA created by {first} is unchanged")
             shell.run("kubectl delete secret a3-ca")
 
@@ -279,8 +280,12 @@ def test_new_ca(tmp_path: pathlib.Path) -> None:
 
 
 def test_old_chart(tmp_path: pathlib.Path) -> None:
-    """A Helm release installed from the 0.3.0 chart can be upgraded with its existing values and rolled back."""
+    """A Helm release of the previous chart, whose CA dates from 0.3.0, can be upgraded with its existing values and rolled back."""
     with namespace(tmp_path) as shell:
+        shell.run(CREATE_OLDEST_SECRET)
+        # Helm adopts only objects that are marked as its own.
+        shell.run("kubectl label secret a3-ca app.kubernetes.io/managed-by=Helm")
+        shell.run(f"kubectl annotate secret a3-ca meta.helm.sh/release-name=a3 meta.helm.sh/release-namespace={shell.namespace}")
         shell.run(f"helm install a3 {shell.old_chart()} --set image={shell.image},storage.size=1.5Gi --wait")
         del shell.examples[0]
         shell.type_until("curl")

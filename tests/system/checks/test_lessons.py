@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from cluster import ROOT, SETTINGS, Skipped, adjacent_ports, debian, npm_with, program, run, say
-from release import Release, since
+from release import PREVIOUS, Release
 
 # Lessons mostly wait, so a few clusters run side by side. More would starve each other on two cores.
 LESSONS_PER_CLUSTER = 7
@@ -149,11 +149,11 @@ def test_prompt() -> None:
         assert process.wait(OUTPUT_DEADLINE) == 0
 
 
-@pytest.mark.parametrize("release", since("0.5.0"), indirect=True)
+@pytest.mark.parametrize("release", [PREVIOUS], indirect=True)
 def test_released(release: Release) -> None:
-    """A release's lessons pass unchanged. They stand in for the lessons that its users wrote."""
+    """The previous release's lessons pass unchanged. They stand in for the lessons that its users wrote."""
     files = set(release.sources("docs/learn").glob("[0-9]*.md"))
-    if release.version not in since("0.12.0")[1:]:
+    if release.version == "0.12.0":
         # This lesson expects both sides of a partition to reach a quorum, which has been impossible since 0.13.0.
         files.remove(release.folder / "docs/learn/15-sloppy-quorum.md")
 

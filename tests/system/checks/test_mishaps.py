@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 from cluster import Cluster, Node, adjacent_ports, aim, check, note, program, run, spawn, wait_until
 from dev_cluster import DevCluster
-from release import Release
+from release import PREVIOUS, Release
 
 KEYS = [f"key-{number}" for number in range(30)]
 # These are written last. After a crash, they exist only in the write-ahead logs.
@@ -272,14 +272,14 @@ def is_rebuilt(node: Node) -> bool:
     return all(node.get(key, consistency="one").body == key.encode() for key in KEYS)
 
 
-@pytest.mark.parametrize("peers", ["current", "0.6.0", "tls"])
+@pytest.mark.parametrize("peers", ["current", "previous", "tls"])
 def test_killed_while_healing(peers: str, tmp_path: Path) -> None:
     """A node that has lost its database rebuilds it automatically, even if it is killed at random points along the way."""
     with contextlib.closing(Cluster()) as cluster:
         victim, *others = cluster.nodes
-        if peers == "0.6.0":
+        if peers == "previous":
             for node in others:
-                node.executable = Release(peers, tmp_path).program
+                node.executable = Release(PREVIOUS, tmp_path).program
         cluster.start_for_load(is_secured=peers == "tls")
         assert all(victim.put(key, key, consistency="all", timeout="10s").ok for key in KEYS)
 

@@ -1,4 +1,4 @@
-"""Runs the tests in clients/python against the installed package. The `client-examples` check runs the 0.3.0 tests."""
+"""Runs the tests in clients/python against the installed package. The `client-examples` check runs test_store.py."""
 
 import os
 import pathlib

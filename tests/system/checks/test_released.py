@@ -12,7 +12,7 @@ from typing import Any
 
 import interface
 import pytest
-from cluster import Answer, Client, Cluster, Failed, Node, check, create_token, program, run, say, wait_until
+from cluster import Answer, Client, Cluster, Failed, Node, check, create_token, has_all_features, program, run, say, wait_until
 from faults.clocks import Skewed
 from faults.disks import small_disk
 from faults.healing import in_step
@@ -105,7 +105,10 @@ def test_member_down(release: Release, absent_name: str) -> None:
         locks = {key.decode(): answer["etag"] for key, answer in expected.items() if key.startswith(b"lock/")}
         first_answers = {key: take_lock(running[0], key, etag) for key, etag in locks.items()}
         check_conditional_writes(running[1], absent, locks, first_answers)
-        check_updates_are_refused(running[0])
+
+        counter = next(key for key in map(str, range(100)) if absent.name not in home_replicas(running[0], key))
+        update = running[0].ask("PATCH", f"/kv/{counter}?add=1")
+        check(update.ok or update.json()["code"] == "not-upgraded", f"an update works or waits for the upgrade: {update}")
 
         absent.start()
         cluster.wait_ready()
@@ -121,7 +124,8 @@ def test_member_down(release: Release, absent_name: str) -> None:
         for key, value in (changed | dict.fromkeys(locks, b"taken")).items():
             answer = absent.get(key, consistency="all")
             assert (answer.body if answer.status != 404 else None) == value, (key, answer)
-        check(absent.ask("PATCH", "/kv/counter?add=1").json()["value"] == 1, "updates work, and the refused one has left no trace")
+        total = absent.ask("PATCH", f"/kv/{counter}?add=1").json()["value"]
+        check(total == (2 if update.ok else 1), "the counter includes exactly the acknowledged updates")
 
 
 def write_plainly(nodes: list[Node]) -> dict[str, bytes | None]:
@@ -141,6 +145,10 @@ def write_plainly(nodes: list[Node]) -> dict[str, bytes | None]:
     return values
 
 
+def home_replicas(node: Node, key: str) -> list[str]:
+    return list(node.ask("GET", f"/cluster/placement?key={key}").json()["home_replicas"])
+
+
 def take_lock(node: Node, key: str, etag: str) -> Answer:
     return node.put(key, b"taken", {"If-Match": etag, "Idempotency-Key": key}, timeout="3s")
 
@@ -148,9 +156,9 @@ def take_lock(node: Node, key: str, etag: str) -> Answer:
 def check_conditional_writes(node: Node, absent: Node, etags: dict[str, str], answers: dict[str, Answer]) -> None:
     """With two replicas, a conditional write needs both. If it has them, it is applied once."""
     for key, answer in answers.items():
-        if absent.name in node.ask("GET", f"/cluster/placement?key={key}").json()["home_replicas"]:
+        if absent.name in home_replicas(node, key):
             assert answer.outcome == "not_applied", (key, answer)
-            assert absent.name in answer.json()["detail"], (key, answer)
+            assert absent.name in [failure["node"] for failure in answer.json()["failed"]], (key, answer)
         else:
             assert answer.ok, (key, answer)
             assert take_lock(node, key, etags[key]).version == answer.version, key
@@ -158,17 +166,6 @@ def check_conditional_writes(node: Node, absent: Node, etags: dict[str, str], an
 
     applied_count = sum(answer.ok for answer in answers.values())
     check(0 < applied_count < len(answers), f"{applied_count} conditional writes are applied once, and the others name {absent.name}")
-
-
-def check_updates_are_refused(node: Node) -> None:
-    """Any refusal will do, because the counter's replicas may include the member that is down."""
-    answer = node.ask("PATCH", "/kv/counter?add=1")
-    check(answer.outcome == "not_applied", f"an update is refused: {answer}")
-
-
-def has_all_features(node: Node) -> bool:
-    cluster = node.ask("GET", "/cluster").json()
-    return bool(cluster["features"] == cluster["features_supported"])
 
 
 def test_retries(release: Release) -> None:

@@ -8,7 +8,7 @@ import time
 
 import pytest
 from cluster import Cluster, Node, aim, check, free_ports, program, run, wait_until
-from release import Release
+from release import PREVIOUS, Release
 
 ROWS = "WITH RECURSIVE n(i) AS (SELECT 0 UNION ALL SELECT i + 1 FROM n LIMIT :count)"
 # A real result may expire in the same millisecond, so the fillers start behind the last one.
@@ -37,7 +37,7 @@ def test_retries(options: argparse.Namespace, tmp_path: pathlib.Path) -> None:
         total = sum(int(node.get(f"k{n}").body) for n in range(4))
         check(total == len(first_results), f"{stage}: each of {total} increments is applied exactly once")
 
-    with Cluster(1, rf=1, executable=Release("0.4.0", tmp_path).program, MEMORY_BYTES_MAX="256MiB") as cluster:
+    with Cluster(1, rf=1, executable=Release(PREVIOUS, tmp_path).program, MEMORY_BYTES_MAX="256MiB") as cluster:
         old = cluster.nodes[0]
         write_and_retry(old, "released")
         http, grpc = free_ports(2)

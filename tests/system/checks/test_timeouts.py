@@ -18,7 +18,7 @@ from cluster import ROOT, Answer, Client, Cluster, Node, aim, check, path_of, pr
 from faults.network import Network
 from packages import python_app
 from pages import save_files
-from release import Release
+from release import PREVIOUS, Release
 from slow_disk import Disk, frozen_disk
 
 DISKS = [Disk(25), Disk(100), Disk(250), Disk(25, stall_ms=1500)]
@@ -165,11 +165,11 @@ def result_of(client: Remote, call: str, key: str) -> str:
 @pytest.mark.parametrize("history", ["healthy", "slow-disks", "stalled"])
 @pytest.mark.parametrize("fault", FAULTS)
 def test_lost_replica(fault: str, history: str, tmp_path: pathlib.Path) -> None:
-    """Just after one of two replicas is lost, the packages of 0.10.0 get a node's error before they hang up.
+    """Just after one of two replicas is lost, the released packages get a node's error before they hang up.
 
     Python raises it as `TooFewCopies`, on which Django's cache relies.
     """
-    project = Project(tmp_path / "project", Release("0.10.0", tmp_path).clients(), DJANGO)
+    project = Project(tmp_path / "project", Release(PREVIOUS, tmp_path).clients(), DJANGO)
     expected = {
         ("blocking", "cache_set"): "ok",
         ("blocking", "put"): "ok",

@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 from cluster import Cluster, Node, check, debian, note, program, run, wait_until
 from load import store_many
-from release import Release
+from release import PREVIOUS, Release
 from shops import PRICE, Customer, Shop, Worker, decided, log_in
 
 FLAGS = json.dumps({"banner": "Sale", "orders_a_minute": 10**6})
@@ -255,7 +255,7 @@ def test_shop_mistake(cluster: Cluster) -> None:
     check((int(node.get("stock/mug").body), charged) == (10_000 - sold, PRICE * sold), f"stock and charges match all {sold} orders")
 
 
-@pytest.mark.parametrize("version", ["current", "0.3.0"])
+@pytest.mark.parametrize("version", ["current", PREVIOUS])
 def test_shop_loss(tmp_path: pathlib.Path, version: str) -> None:
     """All nodes are lost and restored while a shop keeps running."""
     os.chdir(tmp_path)

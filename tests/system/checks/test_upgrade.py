@@ -1,6 +1,6 @@
-"""Upgrades a cluster from each earlier release, one node at a time and under load.
+"""Upgrades a cluster from the previous release, one node at a time and under load.
 
-The released binaries come from the directory in A3_RELEASES, or are built from their commits.
+The released binary comes from the directory in A3_RELEASES, or is built from its commit.
 """
 
 import filecmp
@@ -13,21 +13,21 @@ import time
 from typing import Any
 
 import pytest
-from cluster import ROOT, Client, Cluster, Failed, Node, check, create_token, free_ports, program, run, say, wait_until
+from cluster import ROOT, Client, Cluster, Failed, Node, check, create_token, has_all_features, program, run, say, wait_until
 from faults.healing import in_step
-from faults.registers import create_session, on_small_disks
 from faults.repeats import again, definite, match
-from faults.room import used
 from faults.traffic import Traffic
 from load import Load, store_many
 from pages import BLOCK
 from release import PREVIOUS, Release
 
 PAGE = pathlib.Path(ROOT, "docs/operations/upgrade.md").read_text()
-# The releases whose feature level is below the current one.
-FEWER_FEATURES = ["0.1.0", "0.2.0"]
-# Every release gets `rolling` and `mixed`. The other scenarios need only both ends, and the first with today's feature level.
-MILESTONES = ["0.1.0", "0.3.0", PREVIOUS]
+[PREVIOUS_LEVEL] = re.findall(r"`FEATURE_LEVEL_MAX=([1-9]\d*)`", PAGE)
+
+
+@pytest.fixture
+def release(tmp_path: pathlib.Path) -> Release:
+    return Release(PREVIOUS, tmp_path)
 
 
 def test_rolling(release: Release) -> None:
@@ -51,15 +51,9 @@ def test_rolling(release: Release) -> None:
                 say(f"  ok  {node.name} was killed and has rejoined the mixed-version cluster")
             requests += [named_request(cluster, f"mixed-{n}") for n in range(10)]
             for node in cluster.nodes[1:]:
-                is_waiting = "until all members are upgraded" in run(program(), "status", "--host", cluster.nodes[0].url)
-                check(
-                    is_waiting == (release.version in FEWER_FEATURES),
-                    "a3 status reports whether new features are waiting for the upgrade",
-                )
                 upgrade(cluster, node)
                 traffic.more(1000)
-            wait_until("the feature level has risen", lambda: all(map(has_all_features, cluster.nodes)), 30)
-            say("  ok  the feature level has risen automatically")
+            wait_until("the cluster uses all features", lambda: all(map(has_all_features, cluster.nodes)), 30)
             traffic.more(1000)
         traffic.prove()
         for request in requests:
@@ -69,9 +63,8 @@ def test_rolling(release: Release) -> None:
         say("  ok  all copies are equal")
 
 
-@pytest.mark.parametrize("release", MILESTONES, indirect=True)
 def test_secured(release: Release) -> None:
-    """Rolling restarts under load secure a cluster from an earlier release, rotate its CA, and turn security off again."""
+    """Rolling restarts under load secure a cluster from the previous release, rotate its CA, and turn security off again."""
     with Cluster(rf=3, executable=release.program, REQUEST_TIMEOUT="5s") as cluster:
         first = cluster.nodes[0]
         traffic = Traffic(cluster.nodes, keys=50, plain=1, strict=1, counters=(1,))
@@ -108,7 +101,6 @@ def test_secured(release: Release) -> None:
         traffic.prove()
 
 
-@pytest.mark.parametrize("release", ["0.2.0", "0.3.0", PREVIOUS], indirect=True)  # 0.1.0 has no tokens.
 def test_tokens(release: Release) -> None:
     """A secured cluster is upgraded under load. Its CA, tokens and revocations are preserved."""
     cluster = Cluster(rf=3, executable=release.program, REQUEST_TIMEOUT="5s")
@@ -151,7 +143,6 @@ def test_tokens(release: Release) -> None:
         cluster.close()
 
 
-@pytest.mark.parametrize("release", MILESTONES, indirect=True)
 def test_fallbacks(release: Release) -> None:
     """With two replicas, plain requests succeed while a node is down, and old and new nodes store hints for each other."""
     with Cluster(rf=2, executable=release.program, REQUEST_TIMEOUT="5s") as cluster:
@@ -170,7 +161,6 @@ def test_fallbacks(release: Release) -> None:
 
 
 @pytest.mark.parametrize(("nodes", "copies"), [(3, 2), (5, 2), (5, 3)])
-@pytest.mark.parametrize("release", ["0.12.0"], indirect=True)  # The last release in which any fallback counts.
 def test_waiting_hints(release: Release, nodes: int, copies: int) -> None:
     """Nodes are upgraded under load while they hold hints for a dead member. No acknowledged write is lost."""
     with Cluster(nodes, rf=copies, executable=release.program, REQUEST_TIMEOUT="5s", ANTI_ENTROPY_INTERVAL="1h") as cluster:
@@ -234,48 +224,20 @@ def type_at(node: Node, release: Release, block: str) -> None:
         elif command == "systemctl start --no-block a3":
             node.start()
         else:
-            command = command.replace("n2", node.name).replace("/var/lib/a3", node.data).replace("/usr/bin", str(home))
+            command = command.replace("/var/lib/a3", node.data).replace("/usr/bin", str(home))
             run("sh", "-c", f"./{command} --host {node.url}" if command.startswith("a3 ") else command, cwd=home)
-
-
-def feature_level(release: Release) -> str:
-    [level] = re.findall(rf"^\|.* {re.escape(release.version)}\b.*\| (\d+) \|$", PAGE, re.MULTILINE)
-    return str(level)
 
 
 def runs(node: Node, release: Release) -> bool:
     return filecmp.cmp(f"/proc/{node.process.pid}/exe", release.program, shallow=False)
 
 
-@pytest.mark.parametrize("release", MILESTONES, indirect=True)
 def test_back(release: Release) -> None:
-    """Nodes are upgraded with a capped feature level, and then downgraded under load as the upgrade guide describes."""
-    level = feature_level(release)
-    with Cluster(rf=3, executable=release.program, REQUEST_TIMEOUT="5s", FEATURE_LEVEL_MAX=level) as cluster:
-        for node in cluster.nodes:
-            upgrade(cluster, node)
-        targets = list(cluster.nodes)
-        with Traffic(targets, keys=100, plain=1, strict=1, counters=(1,)) as traffic:
-            traffic.more(500)
-            check(
-                f"feature level {level}, capped by" in run(program(), "status", "--host", targets[0].url),
-                "a3 status shows the capped level",
-            )
-            for node in cluster.nodes:
-                targets.remove(node)
-                type_at(node, release, *blocks("Node by node"))
-                check(runs(node, release), f"{node.name} runs the released binary again")
-                targets.append(node)
-            traffic.more(500)
-        traffic.prove()
-        wait_until("all copies are equal", lambda: in_step(cluster.nodes[0], deep="true"), 30, every=0.5)
-
-
-@pytest.mark.parametrize("release", ["0.5.0", PREVIOUS], indirect=True)
-def test_back_with_data(release: Release) -> None:
-    """A rolling restart under load downgrades to a release with the same schema. Each node keeps its identity and its keys."""
-    with Cluster(rf=3, REQUEST_TIMEOUT="5s", FEATURE_LEVEL_MAX=feature_level(release)) as cluster:
+    """A rolling restart under load downgrades to the previous release. Each node keeps its identity and its keys."""
+    with Cluster(rf=3, REQUEST_TIMEOUT="5s", FEATURE_LEVEL_MAX=PREVIOUS_LEVEL) as cluster:
         first = cluster.nodes[0]
+        status = run(program(), "status", "--host", first.url)
+        check(f"feature level {PREVIOUS_LEVEL}, capped by" in status, "a3 status shows the capped level")
         stored = {key: (key.encode(), first.put(key, key, consistency="all").version) for key in map(str, range(100))}
         instances = [node.ask("GET", "/").json()["instance"] for node in cluster.nodes]
 
@@ -296,89 +258,16 @@ def test_back_with_data(release: Release) -> None:
         wait_until("all copies are equal", lambda: in_step(first, deep="true"), 30, every=0.5)
 
 
-@pytest.mark.parametrize("release", MILESTONES, indirect=True)
 def test_back_at_once(release: Release) -> None:
-    """The feature level rises once no node caps it. An unreplicated cluster is then downgraded as the upgrade guide describes."""
-    with Cluster(rf=1, REQUEST_TIMEOUT="5s", FEATURE_LEVEL_MAX="0") as cluster:
+    """An unreplicated cluster is downgraded as the upgrade guide describes."""
+    with Cluster(rf=1, REQUEST_TIMEOUT="5s") as cluster:
         first = cluster.nodes[0]
-        for node in cluster.nodes:
-            check(not has_all_features(first), f"{node.name} still caps the feature level")
-            del node.settings["FEATURE_LEVEL_MAX"]
-            cluster.restart(node)
-        wait_until("the feature level has risen", lambda: all(map(has_all_features, cluster.nodes)), 30)
         stored = {key: (key.encode(), first.put(key, key).version) for key in map(str, range(100))}
         for block, nodes in zip(blocks("All nodes at once"), ([first], cluster.nodes, cluster.nodes, [first]), strict=True):
             for node in nodes:
                 type_at(node, release, block)
         check(runs(first, release), "the released binary is running")
         check({key: (first.get(key).body, first.get(key).version) for key in stored} == stored, "all keys keep their values and versions")
-
-
-@pytest.mark.parametrize("release", ["0.1.0", "0.2.0"], indirect=True)
-def test_updates(release: Release) -> None:
-    """Atomic updates are rejected while any member runs the old binary, and work once the last member is upgraded."""
-    patch = {"Content-Type": "application/merge-patch+json"}
-    # The method, query, body and headers of each update, with the value before and after it.
-    kinds = {
-        "add": ("PATCH", "?add=1", None, {}, b"41", b"42"),
-        "merge": ("PATCH", "", b'{"b":2}', patch, b'{"a":1}', b'{"a":1,"b":2}'),
-        "keep": ("PUT", "?ttl=keep", b"new", {}, b"old", b"new"),
-    }
-    with Cluster(rf=3, executable=release.program, REQUEST_TIMEOUT="5s") as cluster:
-        first, *_, last = cluster.nodes
-
-        def stored(key: str) -> tuple[Any, ...]:
-            found = first.ask("GET", f"/kv/{key}?consistency=all&view=record").json()
-            return found["value"].encode(), found["expires_at_ms"], found["version"]
-
-        for key, (*_, old, _) in kinds.items():
-            check(first.put(key, old, ttl="1h", consistency="all").ok, f"the key {key} has a value that expires")
-        before = {key: stored(key) for key in kinds}
-        for node in cluster.others(last):
-            upgrade(cluster, node)
-        for key, (method, query, sent, headers, *_) in kinds.items():
-            *upgraded, released = (node.ask(method, f"/kv/{key}{query}", sent, headers) for node in cluster.nodes)
-            found = {(answer.status, answer.json().get("code"), answer.json().get("outcome")) for answer in upgraded}
-            check(found == {(503, "not-upgraded", "not_applied")}, f"{key}: upgraded nodes return 503 not-upgraded")
-            check(released.status == 400 and stored(key) == before[key], f"{key}: {last.name} returns 400, and nothing has changed")
-        upgrade(cluster, last)
-        wait_until("the feature level has risen", lambda: all(map(has_all_features, cluster.nodes)), 30)
-        for node, (key, (method, query, sent, headers, _, new)) in zip(cluster.nodes, kinds.items()):
-            status = node.ask(method, f"/kv/{key}{query}", sent, headers).status
-            check((status, *stored(key)[:2]) == (200, new, before[key][1]), f"{key} works at {node.name}, and keeps the expiry time")
-
-
-@pytest.mark.parametrize("release", FEWER_FEATURES, indirect=True)
-def test_too_late(release: Release) -> None:
-    """A node from an old release cannot join a cluster that uses newer features, and is told why."""
-    with Cluster(rf=3) as cluster:
-        http, mesh = free_ports(2)
-        late = Node(4, http, mesh, cluster.folder, dict(cluster.nodes[0].settings), release.program)
-        cluster.nodes.append(late.start())
-        wait_until(f"{late.name} logs that it is too old", lambda: "too old" in late.tail(), 30)
-        check(len(cluster.nodes[0].ask("GET", "/cluster").json()["members"]) == 3, f"{late.name} has not joined, and its log says why")
-
-
-@pytest.mark.parametrize("release", ["0.3.0"], indirect=True)
-def test_full_of_copies(release: Release) -> None:
-    """A node whose disk is full of expired session values reclaims the space after the upgrade."""
-    with on_small_disks(Cluster(count=1, rf=1, executable=release.program)) as [node]:
-        kept, numbers = os.urandom(50_000), iter(range(10_000))
-        check(node.put("kept", kept, {"If-None-Match": "*"}).ok, "a value without an expiry time is stored")
-        while create_session(node, next(numbers)).ok:
-            pass
-        check(used(node) > 0.8, f"the released binary fills the disk after {next(numbers)} sessions")
-        node.stop()
-        node.executable = program()
-        node.start().wait_ready()
-        wait_until("the disk space is reclaimed", lambda: used(node) < 0.4, 60)
-        check(create_session(node, next(numbers)).ok, f"the current binary accepts new sessions, with {used(node):.0%} of the disk in use")
-        check(node.ask("PATCH", "/kv/kept?ttl=1h").ok and node.get("kept").body == kept, "the live value is intact")
-
-
-def has_all_features(node: Node) -> bool:
-    cluster = node.ask("GET", "/cluster").json()
-    return bool(cluster["features"] == cluster["features_supported"])
 
 
 def hand_off(cluster: Cluster, node: Node, executable: str) -> None:

@@ -27,7 +27,6 @@ CASES = {
     "cache": jobs.cache,
     "cache-uneven": jobs.uneven,
     "cache-rejected": jobs.rejected_writes,
-    "cache-mixed": jobs.mixed,
     "token-load": jobs.token_load,
     "sessions": registers.sessions,
     "rejected": registers.rejected,

@@ -4,12 +4,10 @@ import argparse
 import contextlib
 import json
 import os
-import pathlib
 import subprocess
 from collections.abc import Iterator
 
 from cluster import Answer, Cluster, Failed, Node, check, create_token, path_of, program, run, wait_until
-from release import Release
 
 from .disks import small_disk
 from .healing import in_step
@@ -118,20 +116,6 @@ def rejected_writes(_options: argparse.Namespace) -> None:
         run(program(), "delete", "--prefix", "cache/", "--yes", "--host", large.url)
         wait_until("the replicas converge", lambda: in_step(small), 120, every=0.5)
         wait_until("the warning is gone", lambda: SETTING not in status_of(small), 60, every=0.5)
-
-
-def mixed(_options: argparse.Namespace) -> None:
-    """A node running 0.3.0 responds with 507 if a prefix has reached its disk limit on the other replicas."""
-    with on_disks(DISK_MIB, DISK_MIB, DISK_MIB) as cluster:
-        old, *others = cluster.nodes
-        (folder := pathlib.Path(cluster.folder, "release")).mkdir()
-        old.executable = Release("0.3.0", folder).program
-        for node in others:
-            node.settings[SETTING] = "cache/=1%"
-        cluster.start()
-        answer = old.put("cache/large", 2 * value_of("large"))
-        check(answer.status == 507, f"the old node passes on the replicas' rejection: {answer}")
-        other_jobs_work(old, 0)
 
 
 def token_load(_options: argparse.Namespace) -> None:

@@ -658,6 +658,11 @@ def healthy(node):
     return answer.ok and answer.json()["status"] == "healthy"
 
 
+def has_all_features(node: Node) -> bool:
+    cluster = node.ask("GET", "/cluster").json()
+    return bool(cluster["features"] == cluster["features_supported"])
+
+
 def main(body):
     """Runs a script's body; a failed check is one line and exit code 1, not a stack trace; a skipped one exit code 77."""
     try:

@@ -1,6 +1,6 @@
-"""Past releases that we must stay compatible with: the data that each one wrote, its sources, and its binary.
+"""Past releases. The checks open the data of each one, but run only the binary and the packages of the previous one.
 
-As a script, it builds the binaries that are missing.
+As a script, it builds that binary if it is missing.
 """
 
 import functools
@@ -116,10 +116,9 @@ def build(commit: str) -> str:
     return str(binary)
 
 
-def build_all() -> None:
+def build_previous() -> None:
     if not os.environ.get("A3_RELEASES"):
-        for commit in COMMITS.values():
-            build(commit)
+        build(COMMITS[PREVIOUS])
 
 
 def record(client: Client, key: bytes) -> dict[str, Any]:
@@ -134,4 +133,4 @@ def record(client: Client, key: bytes) -> dict[str, Any]:
 
 
 if __name__ == "__main__":
-    main(build_all)
+    main(build_previous)
