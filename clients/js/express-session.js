@@ -14,13 +14,6 @@ const { now } = require("./lib/time.js");
 
 /** @import { SessionData } from "express-session" */
 /** @template T @typedef {(error: any, result?: T) => void} Callback */
-/**
- * A promise of T, except where `void` is expected, as in a subclass that uses only callbacks. The
- * first half lets an override return nothing, and the second lets TypeScript infer `Expected`.
- * @template T, Expected
- * @typedef {(Expected extends void ? [any] : [Promise<T | undefined>])[0]
- *   | (Expected extends void ? Expected : never)} Reply
- */
 
 const DAY = 86_400;
 // How long a response waits for a touch, in seconds.
@@ -73,10 +66,8 @@ class SessionStore extends session.Store {
   }
 
   /**
-   * @template Expected
    * @param {string} id
    * @param {(error: Error | null, data?: SessionData | null) => void} [callback]
-   * @returns {Reply<SessionData | null, Expected>}
    */
   get(id, callback) {
     return reply(callback, async () => {
@@ -91,11 +82,9 @@ class SessionStore extends session.Store {
   }
 
   /**
-   * @template Expected
    * @param {string} id
    * @param {SessionData} data
    * @param {Callback<void>} [callback]
-   * @returns {Reply<void, Expected>}
    */
   set(id, data, callback) {
     return reply(callback, async () =>
@@ -104,11 +93,9 @@ class SessionStore extends session.Store {
   }
 
   /**
-   * @template Expected
    * @param {string} id
    * @param {SessionData} data
    * @param {Callback<void>} [callback]
-   * @returns {Reply<undefined, Expected>}
    */
   touch(id, data, callback) {
     return reply(callback, async () => {
@@ -131,38 +118,24 @@ class SessionStore extends session.Store {
   }
 
   /**
-   * @template Expected
    * @param {string} id
    * @param {Callback<void>} [callback]
-   * @returns {Reply<void, Expected>}
    */
   destroy(id, callback) {
     return reply(callback, async () => this.#track(id, this.#logOut(id)));
   }
 
-  /**
-   * @template Expected
-   * @param {Callback<Record<string, SessionData>>} [callback]
-   * @returns {Reply<Record<string, SessionData>, Expected>}
-   */
+  /** @param {Callback<Record<string, SessionData>>} [callback] */
   all(callback) {
     return reply(callback, async () => Object.fromEntries(await this.#sessions()));
   }
 
-  /**
-   * @template Expected
-   * @param {Callback<number>} [callback]
-   * @returns {Reply<number, Expected>}
-   */
+  /** @param {Callback<number>} [callback] */
   length(callback) {
     return reply(callback, async () => (await this.#sessions()).length);
   }
 
-  /**
-   * @template Expected
-   * @param {Callback<void>} [callback]
-   * @returns {Reply<void, Expected>}
-   */
+  /** @param {Callback<void>} [callback] */
   clear(callback) {
     return reply(callback, async () => {
       for (const [id] of await this.#sessions()) await this.#logOut(id);

@@ -43,12 +43,7 @@ function addBatchMethods(adapter) {
     Promise.all(keys.map((key) => adapter.delete(key)));
 }
 
-// Declared this way, a TypeScript subclass can override `namespace` with a field or an accessor.
-const Adapter = /** @type {new () => EventEmitter & Record<"namespace", string | undefined>} */ (
-  /** @type {unknown} */ (EventEmitter)
-);
-
-class KeyvStore extends Adapter {
+class KeyvStore extends EventEmitter {
   /** Keyv only offers `iterator()` for a hard-coded list of dialects. */
   opts = { dialect: "sqlite", url: "" };
   /** @type {string | undefined} */
@@ -68,19 +63,17 @@ class KeyvStore extends Adapter {
     this.#ownsStore = !options.store;
   }
 
-  static {
-    // Keyv sets this.
-    Object.defineProperty(this.prototype, "namespace", {
-      configurable: true,
-      get() {
-        return this.#namespace;
-      },
-      set(namespace) {
-        this.#namespace = namespace;
-        this.#namespaces.add(namespace);
-      },
-    });
+  /** Keyv sets this. */
+  get namespace() {
+    return this.#namespace;
+  }
 
+  set namespace(namespace) {
+    this.#namespace = namespace;
+    this.#namespaces.add(namespace);
+  }
+
+  static {
     // Only Keyv 6 reads this, just before it looks for the adapter's methods.
     Object.defineProperty(this.prototype, "capabilities", {
       get() {
@@ -123,7 +116,7 @@ class KeyvStore extends Adapter {
    * @param {string} key
    * @param {string} value
    * @param {number} [ttl]
-   * @returns {Promise<any>} Whether the value was stored. A subclass may return nothing.
+   * @returns {Promise<boolean>} Whether the value was stored.
    */
   async set(key, value, ttl) {
     const name = this.#key(key);

@@ -42,10 +42,7 @@ const RULES = {
   ttl: [
     'a positive number of seconds, "keep" or "none"',
     ["Number", "String"],
-    (ttl) =>
-      typeof ttl === "number"
-        ? ttl > 0 && ttl < Infinity
-        : /^(keep|none|\d+(ms|s|m|h|d))$/.test(ttl),
+    (ttl) => (typeof ttl === "number" ? ttl > 0 && ttl < Infinity : /^(keep|none)$/.test(ttl)),
   ],
   "this ttl": ["a positive number of seconds", ["Number"]],
   consistency: [
@@ -53,7 +50,7 @@ const RULES = {
     ["String"],
     (text) => /^(one|quorum|all|linearizable)$/.test(text),
   ],
-  contentType: ["a media type", ["String", "Null"], (text) => /^[ -~]*$/.test(text)],
+  contentType: ["a media type", ["String"], (text) => /^[ -~]*$/.test(text)],
   idempotencyKey: [
     "1 to 255 visible ASCII characters",
     ["String"],
@@ -129,12 +126,8 @@ function adapterOptions(input, ...names) {
   return input;
 }
 
-/**
- * Code written for version 0.3.0 may pass a numeric ID as the key.
- * @param {string} input
- */
-const key = (input) =>
-  Number.isFinite(input) || typeof input === "bigint" ? String(input) : argument("key", input);
+/** @param {string} input */
+const key = (input) => argument("key", input);
 
 /**
  * Also checks the length, because a node would reject a long key but write the rest of the batch.

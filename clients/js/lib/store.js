@@ -41,14 +41,6 @@ const WRITE_OPTIONS = [
 const PUT_OPTIONS = ["ttl", "contentType", ...WRITE_OPTIONS];
 
 /**
- * `keys.map(store.get, store)` passes an index as the options.
- * @template {object} T
- * @param {T} options
- * @returns {Partial<T>}
- */
-const withoutIndex = (options) => (typeof options === "number" ? {} : options);
-
-/**
  * @template {Level} T
  * @param {string} prefix
  * @param {T} options
@@ -86,10 +78,7 @@ class Store {
    * @param {Options} options
    */
   constructor(addresses, options = {}) {
-    // Ignore unknown options, because code written for 0.3.0 may pass its whole configuration.
-    check.argument("options", options);
-    const knownOptions = Object.entries(options).filter(([name]) => CLIENT_OPTIONS.includes(name));
-    check.options(Object.fromEntries(knownOptions), CLIENT_OPTIONS);
+    check.options(options, CLIENT_OPTIONS);
 
     this.#transport = new Transport(addresses, options);
     transports.set(this, this.#transport);
@@ -112,14 +101,8 @@ class Store {
    * @returns {Promise<Entry | undefined>}
    */
   async get(key, options = {}) {
-    return this.#get(key, check.options(withoutIndex(options), READ_OPTIONS));
-  }
+    check.options(options, READ_OPTIONS);
 
-  /**
-   * `merge` and `update` call this directly, because a subclass's `get` may ignore their level.
-   * @type {Store["get"]}
-   */
-  async #get(key, options = {}) {
     const response = await this.#send(rest.read(key, options, this.#consistency), options);
     return rest.entryOfResponse(key, response);
   }
@@ -169,7 +152,7 @@ class Store {
    * @param {WriteOptions} options
    */
   async delete(key, options = {}) {
-    await this.#write("DELETE", key, check.options(withoutIndex(options), WRITE_OPTIONS));
+    await this.#write("DELETE", key, check.options(options, WRITE_OPTIONS));
   }
 
   /**
@@ -229,7 +212,7 @@ class Store {
     if ("value" in receipt) return receipt.value;
 
     // The receipt omits the value after a retry or if the value is large, so read it back.
-    const entry = await this.#get(key, {
+    const entry = await this.get(key, {
       consistency: "linearizable",
       timeout: options.timeout,
     }).catch((error) => Promise.reject(withOutcome(error, true)));
@@ -281,7 +264,7 @@ class Store {
 
     const deadline = now() + timeout;
     for (let attempt = 0; ; await backoff(attempt++)) {
-      const entry = await this.#get(key, { consistency: "linearizable", timeout });
+      const entry = await this.get(key, { consistency: "linearizable", timeout });
       if (ifExists && !entry)
         throw new ConditionFailed(`"${key}" has no value`, 412, "precondition-failed");
 

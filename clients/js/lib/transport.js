@@ -24,8 +24,7 @@ const { startTimer, clearTimeout, now, onAbort, backoff, sleep } = require("./ti
  *   may modify the request.
  */
 
-// Nodes send an event every 3 to 4 s. Versions up to 0.3.0 only do so every 10 s, in which case an
-// idle watch reconnects and resumes from its cursor.
+// Nodes send an event every 3 to 4 s.
 const STREAM_IDLE_TIMEOUT = 7;
 // The minimum time between warnings of the same kind, in seconds.
 const WARNING_INTERVAL = 10;

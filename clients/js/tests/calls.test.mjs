@@ -41,6 +41,7 @@ test("wrong arguments send nothing", async t => {
     () => s.putJson("k"), () => s.putJson("k", new Map()), () => s.swap("k", "1-1-1"), () => s.touch("k"), () => s.lock("k"),
     () => s.getMany("abc"), () => s.putMany({ a: "1", b: 2 }), () => s.deletePrefix(), () => s.list(null), () => s.elect("k", { ttl: 5 }),
     () => s.put("k", "v", { ifAbsent: true, ifExists: true }), () => connect({ host: "x" }),
+    () => s.get(7), () => new Store(node, { port: 8000 }),
   ]) await assert.rejects(async () => call(), TypeError, String(call));
   for (const call of [
     () => s.put("", "v"), () => s.put("k", "v", { ttl: NaN }), () => s.add("k", 0.5), () => s.add("k", 1, { consistency: "one" }),
@@ -143,6 +144,16 @@ test("close ends watches and waits, frees locks, and leaves the client usable", 
   }), LockLost);
   await eventually(async () => !await client.exists("closed"), 10);
   assert.ok(await client.lock("closed", lock => lock.held));
+});
+
+test("without cancelOnClose, close leaves the lock to work that is running", async () => {
+  const client = new Store(node, relaxed);
+  await client.lock("outlasting", async lock => {
+    await client.close();
+    assert.ok(lock.held);
+    assert.ok(await client.get("outlasting"));
+  });
+  assert.equal(await client.get("outlasting"), undefined);
 });
 
 test("close frees a lock whose last response was lost", async t => {

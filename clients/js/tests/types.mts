@@ -19,6 +19,8 @@ for await (const change of store.watch("jobs/", { cursor: entry?.text() })) {
 }
 session({ store: new SessionStore({ store }), secret: "secret" });
 new Keyv(new KeyvStore({ store }) satisfies KeyvStoreAdapter);
+await store.mirror("", { onChange: change => change.key.length });
+const sessionCount: number | undefined = await new SessionStore({ store }).length();
 
 // @ts-expect-error A mirror is read-only.
 flags.delete("a");

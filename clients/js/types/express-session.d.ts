@@ -1,9 +1,4 @@
 export type Callback<T> = (error: any, result?: T) => void;
-/**
- * A promise of T, except where `void` is expected, as in a subclass that uses only callbacks. The
- * first half lets an override return nothing, and the second lets TypeScript infer `Expected`.
- */
-export type Reply<T, Expected> = (Expected extends void ? [any] : [Promise<T | undefined>])[0] | (Expected extends void ? Expected : never);
 export class SessionStore extends session.Store {
     /**
      * @param {{store?: import("./index.js").Store, prefix?: string, ttl?: number}} options `ttl` is
@@ -15,53 +10,35 @@ export class SessionStore extends session.Store {
         ttl?: number;
     });
     /**
-     * @template Expected
      * @param {string} id
      * @param {(error: Error | null, data?: SessionData | null) => void} [callback]
-     * @returns {Reply<SessionData | null, Expected>}
      */
-    get<Expected>(id: string, callback?: (error: Error | null, data?: session.SessionData | null) => void): Reply<session.SessionData | null, Expected>;
+    get(id: string, callback?: (error: Error | null, data?: session.SessionData | null) => void): Promise<session.SessionData | null | undefined>;
     /**
-     * @template Expected
      * @param {string} id
      * @param {SessionData} data
      * @param {Callback<void>} [callback]
-     * @returns {Reply<void, Expected>}
      */
-    set<Expected>(id: string, data: session.SessionData, callback?: Callback<void>): Reply<void, Expected>;
+    set(id: string, data: session.SessionData, callback?: Callback<void>): Promise<void | undefined>;
     /**
-     * @template Expected
      * @param {string} id
      * @param {SessionData} data
      * @param {Callback<void>} [callback]
-     * @returns {Reply<undefined, Expected>}
      */
-    touch<Expected>(id: string, data: session.SessionData, callback?: Callback<void>): Reply<undefined, Expected>;
+    touch(id: string, data: session.SessionData, callback?: Callback<void>): Promise<undefined>;
     /**
-     * @template Expected
      * @param {string} id
      * @param {Callback<void>} [callback]
-     * @returns {Reply<void, Expected>}
      */
-    destroy<Expected>(id: string, callback?: Callback<void>): Reply<void, Expected>;
-    /**
-     * @template Expected
-     * @param {Callback<Record<string, SessionData>>} [callback]
-     * @returns {Reply<Record<string, SessionData>, Expected>}
-     */
-    all<Expected>(callback?: Callback<Record<string, session.SessionData>>): Reply<Record<string, session.SessionData>, Expected>;
-    /**
-     * @template Expected
-     * @param {Callback<number>} [callback]
-     * @returns {Reply<number, Expected>}
-     */
-    length<Expected>(callback?: Callback<number>): Reply<number, Expected>;
-    /**
-     * @template Expected
-     * @param {Callback<void>} [callback]
-     * @returns {Reply<void, Expected>}
-     */
-    clear<Expected>(callback?: Callback<void>): Reply<void, Expected>;
+    destroy(id: string, callback?: Callback<void>): Promise<void | undefined>;
+    /** @param {Callback<Record<string, SessionData>>} [callback] */
+    all(callback?: Callback<Record<string, session.SessionData>>): Promise<{
+        [k: string]: session.SessionData;
+    } | undefined>;
+    /** @param {Callback<number>} [callback] */
+    length(callback?: Callback<number>): Promise<number | undefined>;
+    /** @param {Callback<void>} [callback] */
+    clear(callback?: Callback<void>): Promise<void | undefined>;
     #private;
 }
 import session = require("express-session");

@@ -1,5 +1,4 @@
-declare const KeyvStore_base: new () => EventEmitter & Record<"namespace", string | undefined>;
-export class KeyvStore extends KeyvStore_base {
+export class KeyvStore extends EventEmitter<[never]> {
     /** @param {{store?: import("./index.js").Store, prefix?: string}} options */
     constructor(options?: {
         store?: import("./index.js").Store;
@@ -10,6 +9,9 @@ export class KeyvStore extends KeyvStore_base {
         dialect: string;
         url: string;
     };
+    set namespace(namespace: string | undefined);
+    /** Keyv sets this. */
+    get namespace(): string | undefined;
     /**
      * @param {string} key
      * @returns {Promise<any>}
@@ -26,9 +28,9 @@ export class KeyvStore extends KeyvStore_base {
      * @param {string} key
      * @param {string} value
      * @param {number} [ttl]
-     * @returns {Promise<any>} Whether the value was stored. A subclass may return nothing.
+     * @returns {Promise<boolean>} Whether the value was stored.
      */
-    set(key: string, value: string, ttl?: number): Promise<any>;
+    set(key: string, value: string, ttl?: number): Promise<boolean>;
     /**
      * Returns true only if this call is known to be the one that removed the value. Applications rely
      * on that to redeem a one-time token.
@@ -47,4 +49,3 @@ export class KeyvStore extends KeyvStore_base {
     #private;
 }
 import { EventEmitter } from "events";
-export {};

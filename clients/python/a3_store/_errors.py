@@ -62,10 +62,6 @@ class TooFewCopies(StoreError):
     """The request needs both of the key's two replicas, but one is unavailable."""
 
 
-class BadValue(StoreError, ValueError):
-    """An argument that a node would reject, with the status and code that it would send."""
-
-
 class NotJson(TypeError, ValueError):
     """Data that JSON cannot represent. It subclasses both exceptions that `json` may raise."""
 

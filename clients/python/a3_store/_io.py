@@ -21,8 +21,7 @@ from ._settings import Address
 T = TypeVar("T")
 Coro = Coroutine[Any, Any, T]
 
-# Nodes send an event every 3 to 4 s. Version 0.3.0 only does so every 10 s, in which case an idle
-# watch reconnects and resumes from its cursor.
+# Nodes send an event every 3 to 4 s.
 STREAM_IDLE_TIMEOUT = 7
 # The size of the connection pool for each node.
 CONNECTIONS_MAX = 256

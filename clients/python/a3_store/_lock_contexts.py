@@ -1,18 +1,13 @@
-"""What `lock()` returns: a context manager for one block, which can also decorate a function."""
+"""What `lock()` returns: a context manager for one block."""
 
 import contextlib
-import inspect
 import threading
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from typing import Any, TypeVar
+from collections.abc import AsyncIterator, Iterator
+from typing import Any
 
-from ._errors import log
 from ._io import run_sync
 from ._locks import Lease, Lock, LockOptions
 from ._transport import Transport
-
-Function = TypeVar("Function", bound=Callable[..., Any])
-AsyncFunction = TypeVar("AsyncFunction", bound=Callable[..., Awaitable[Any]])
 
 
 class _SingleUse:
@@ -38,21 +33,6 @@ class LockContext(_SingleUse):
     def __exit__(self, *error: Any) -> bool | None:  # noqa: PYI036 (It is only passed on.)
         return self._block.__exit__(*error)
 
-    def __call__(self, function: Function) -> Function:
-        """Holds the lock during each call of the function."""
-        if inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function):
-            raise TypeError(
-                f"the lock {self._options.key!r} would be released before the async function "
-                "runs. Use connect_async() and `async with store.lock(...)`"
-            )
-        if inspect.isgeneratorfunction(function):
-            log.warning(
-                "the lock %r is released before the decorated generator runs. "
-                "Use `with store.lock(...)` inside the generator",
-                self._options.key,
-            )
-        return _hold(self._transport, self._options)(function)
-
 
 class AsyncLockContext(_SingleUse):
     async def __aenter__(self) -> Lock:
@@ -62,10 +42,6 @@ class AsyncLockContext(_SingleUse):
 
     async def __aexit__(self, *error: Any) -> bool | None:  # noqa: PYI036 (It is only passed on.)
         return await self._block.__aexit__(*error)
-
-    def __call__(self, function: AsyncFunction) -> AsyncFunction:
-        """Holds the lock during each call of the function."""
-        return _hold_async(self._transport, self._options)(function)
 
 
 @contextlib.contextmanager

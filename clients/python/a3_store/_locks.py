@@ -72,20 +72,6 @@ class Lock:
     def __repr__(self) -> str:
         return f"<Lock {self._lease.options.key!r} held={self.held} fence={self.fence!r}>"
 
-    def __reduce__(self) -> tuple[object, ...]:
-        return LockCopy, (self.fence, Expiry.after(self._lease.remaining))
-
-
-class LockCopy(NamedTuple):
-    """A pickled lock, as passed to a process pool worker. It does not see later renewals."""
-
-    fence: str
-    expiry: Expiry
-
-    @property
-    def held(self) -> bool:
-        return self.expiry.remaining > 0
-
 
 class LockOptions:
     """The validated arguments of `lock()` or `elect()`."""

@@ -12,7 +12,7 @@ from datetime import timedelta
 from typing import Literal, SupportsFloat, TypedDict, get_args
 from urllib.parse import quote
 
-from ._errors import BadValue, NotJson, log
+from ._errors import NotJson, log
 from ._responses import Json
 
 Consistency = Literal["one", "quorum", "all", "linearizable"]
@@ -173,7 +173,7 @@ def check_level(
 def header(name: str, text: str) -> str:
     check_type(name, text, str)
     if not (text.isascii() and text.isprintable()):
-        raise BadValue(f"{name} must be visible ASCII", 400, "bad-request")
+        raise ValueError(f"{name} must be visible ASCII")
     return text_of(text)
 
 
@@ -181,10 +181,7 @@ def key_bytes(key: str) -> bytes:
     check_type("the key", key, str)
     raw = key.encode(errors="surrogateescape")
     if not 0 < len(raw) <= KEY_BYTES_MAX:
-        status, code = (414, "key-too-long") if raw else (400, "bad-key")
-        raise BadValue(
-            f"a key must be 1 to {KEY_BYTES_MAX} bytes long, not {len(raw)}", status, code
-        )
+        raise ValueError(f"a key must be 1 to {KEY_BYTES_MAX} bytes long, not {len(raw)}")
     return raw
 
 
@@ -232,10 +229,7 @@ def json_bytes(data: object) -> bytes:
         raise NotJson(str(cause)) from None
 
 
-def integer(name: str, number: int | str) -> int:
-    # Code written for version 0.3.0 may pass a string, such as an environment variable.
-    if isinstance(number, str):
-        return int(number)
+def integer(name: str, number: int) -> int:
     if isinstance(number, bool) or not hasattr(number, "__index__"):
         raise TypeError(f"{name} must be an int, not {type(number).__name__}")
     return operator.index(number)
@@ -257,7 +251,5 @@ def ttl_text(ttl: Ttl) -> str | None:
     if ttl is None or isinstance(ttl, str):
         return ttl
     if not 0 < (duration := seconds("ttl", ttl)) <= TTL_MAX:
-        raise BadValue(
-            f"ttl must be positive and at most 9,999 days, not {ttl!r}", 400, "bad-parameters"
-        )
+        raise ValueError(f"ttl must be positive and at most 9,999 days, not {ttl!r}")
     return f"{math.ceil(duration * 1000)}ms"

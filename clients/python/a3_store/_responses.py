@@ -2,7 +2,6 @@
 
 import base64
 import json
-import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import datetime
@@ -11,9 +10,6 @@ from typing import Any, Protocol
 from ._errors import ConditionFailed, OutOfRange, StoreError, TooFewCopies, WrongAddress
 
 Json = dict[str, Any]
-
-# Nodes up to version 0.4.0 do not send `needs_third_copy`.
-TWO_COPIES_TEXT = re.compile(" of 2 (old |new )?replicas .*, this request needs 2")
 
 
 @dataclass(frozen=True)
@@ -114,7 +110,7 @@ def error_of(status: int, problem: Json) -> StoreError:
         error_class = OutOfRange
     elif status < 400 or status in (404, 405, 421):
         error_class = WrongAddress
-    elif problem.get("needs_third_copy") or (status >= 503 and TWO_COPIES_TEXT.search(message)):
+    elif problem.get("needs_third_copy"):
         error_class = TooFewCopies
 
     error = error_class(message, status, code)

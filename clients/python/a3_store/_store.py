@@ -6,7 +6,7 @@ import inspect
 import math
 import os
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
-from typing import Any, Concatenate, ParamSpec
+from typing import Concatenate, ParamSpec
 
 from ._calls import Calls
 from ._io import Coro, Signal, T, run_sync
@@ -23,24 +23,12 @@ from ._watches import Change, Watch
 P = ParamSpec("P")
 
 
-class _CallsWithOwnSwap(Calls):
-    """Routes `update` through `Store.swap`, which a subclass may override."""
-
-    def __init__(self, store: "Store") -> None:
-        super().__init__(store._transport)
-        self._store = store
-
-    async def swap(self, *arguments: Any, **options: Any) -> str | None:
-        return self._store.swap(*arguments, **options)
-
-
 def _blocking(
     call: Callable[Concatenate[Calls, P], Coro[T]],
-    calls_of: Callable[["Store"], Calls] = lambda store: store._calls,
 ) -> Callable[Concatenate["Store", P], T]:
     @functools.wraps(call)
     def method(self: "Store", /, *arguments: P.args, **options: P.kwargs) -> T:
-        return run_sync(call(calls_of(self), *arguments, **options))
+        return run_sync(call(self._calls, *arguments, **options))
 
     # `unittest.mock` would follow `__wrapped__` and mistake the method for a coroutine.
     vars(method)["__signature__"] = inspect.signature(vars(method).pop("__wrapped__"))
@@ -132,7 +120,7 @@ class Store:
     add = _blocking(Calls.add)
     merge = _blocking(Calls.merge)
     swap = _blocking(Calls.swap)
-    update = _blocking(Calls.update, _CallsWithOwnSwap)
+    update = _blocking(Calls.update)
     get_many = _blocking(Calls.get_many)
     put_many = _blocking(Calls.put_many)
     delete_prefix = _blocking(Calls.delete_prefix)

@@ -1,5 +1,6 @@
 """The calls of both clients on a healthy cluster."""
 
+import inspect
 import math
 import socket
 import time
@@ -74,6 +75,7 @@ def test_wrong_arguments_raise_at_once_and_write_nothing(store: Any, key: str) -
         ("merge", [key, {"a": math.nan}], {}), ("add", [key, 1.5], {}), ("add", [key, None], {}), ("touch", [key, None], {}),
         ("get_many", [key], {}), ("put_many", [{key: "v", key + "b": None}], {}), ("list", [5], {}), ("keys", [key], {"limit": 1.5}),
         ("watch", [5], {}), ("mirror", [None], {}), ("lock", [None], {}), ("elect", [key, 15], {}),
+        ("add", [key, "1"], {}),
     ]
     for call, arguments, options in mistakes:
         pytest.raises(TypeError, getattr(store, call), *arguments, **options)
@@ -113,3 +115,7 @@ def test_environment_names_the_nodes_but_no_proxy(healthy: Cluster, connect: Con
         monkeypatch.setenv("no_proxy", "")
         monkeypatch.setenv("A3_HOST", healthy.addresses[0].rpartition(":")[2])
         assert connect().get(key) is None
+
+
+def test_mocks_do_not_take_blocking_calls_for_async_ones() -> None:
+    assert not inspect.iscoroutinefunction(inspect.unwrap(Store.get))

@@ -45,6 +45,30 @@ def test_close_ends_watches_and_waits_and_releases_locks(healthy: Cluster, store
             waiter.result(10)
 
 
+def test_close_leaves_the_lock_to_its_block_without_cancel_on_close(healthy: Cluster, key: str) -> None:
+    store = Store(healthy.addresses)
+
+    with store.lock(key) as lock:
+        store.close()
+        assert lock.held
+        assert store.get(key)
+
+    assert not store.get(key)
+
+
+def test_second_use_of_a_lock_fails_and_leaves_the_first_alone(store: Store, key: str) -> None:
+    context = store.lock(key)
+
+    with context as lock:
+        with pytest.raises(RuntimeError, match="already used"), context:
+            pass
+        assert lock.held
+
+    with pytest.raises(RuntimeError, match="already used"), context:
+        pass
+    assert not store.exists(key)
+
+
 def test_follower_leads_after_the_leader_closes(healthy: Cluster, connect: Connect, store: Store, key: str) -> None:
     first = store.elect(key, ttl=600)
     until(lambda: first.is_leader)

@@ -83,9 +83,8 @@ spec:
             httpGet:
               path: /readyz
               port: rest
-              {{- /* The values of an older release lack this one. */}}
+              {{- /* With --reuse-values, a release that was installed by 0.3.0 still lacks this value. */}}
               {{- if dig "needsMajority" true .Values.service }}
-              # An older image ignores the header. It would reject the parameter `majority`.
               httpHeaders: [{name: A3-Majority, value: "true"}]
               {{- end }}
             periodSeconds: 2

@@ -71,7 +71,7 @@ def test_python() -> None:
 
 
 def test_format() -> None:
-    """ruff format and Prettier, for the clients, drivers and examples. Released tests and generated types stay as they are."""
+    """ruff format and Prettier, for the clients, drivers and examples. The clients' tests and generated types stay as they are."""
     files = [name for name in sources() if re.match(r"examples/|tests/system/generated/|clients/\w+/(?!tests/|types/)", name)]
     python = [name for name in files if name.endswith(".py")]
     run(sys.executable, "-m", "ruff", "format", "--diff", "--no-cache", *python, cwd=ROOT)
@@ -118,7 +118,7 @@ def test_types(options: argparse.Namespace) -> None:
             shutil.copytree(fresh, stored)
         if read(fresh) != read(stored):
             raise Failed("clients/js/types differs from the JSDoc: run `tests/system/run lints --write-types`")
-        programs = ("tests/store.test.mjs", "tests/types.mts", "tests/subclasses.mts")
+        programs = ("tests/store.test.mjs", "tests/types.mts")
         run(tsc, "--noEmit", "--checkJs", "--strict", "--module", "nodenext", *programs, cwd=folder)
         # `tsc --init` turns on this option.
         run(tsc, "--noEmit", "--strict", "--exactOptionalPropertyTypes", "--skipLibCheck", "--module", "nodenext", "tests/types.mts",
