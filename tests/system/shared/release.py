@@ -1,6 +1,6 @@
-"""Past releases that we must stay compatible with: the data that each one wrote, its sources, and its binary.
+"""Past releases. The checks open the data of each one, but run only the binary and the packages of the previous one.
 
-As a script, it builds the binaries that are missing.
+As a script, it builds that binary if it is missing.
 """
 
 import functools
@@ -34,6 +34,7 @@ COMMITS = {
 PREVIOUS = list(COMMITS)[-1]
 BINARIES = pathlib.Path(ROOT, "target", "releases")
 RELEASED = pathlib.Path(ROOT, "tests", "released")
+KEYV_VERSIONS = ["4.5.4", "5.6.0", "6.2.0"]
 
 
 def since(first: str) -> list[str]:
@@ -54,6 +55,13 @@ class Release:
 
     def path(self, name: str) -> str:
         return str(self.folder / name)
+
+    def unpack(self, fixture: str) -> pathlib.Path:
+        """Unpacks one of the release's other archives, such as `secured`, into a directory of that name."""
+        directory = self.folder / fixture
+        directory.mkdir()
+        run("tar", "-xf", str(RELEASED / self.version / f"{fixture}.tar.xz"), "-C", str(directory))
+        return directory
 
     def expected(self) -> dict[bytes, dict[str, Any]]:
         """What a GET of each key should return today, allowing for values that have expired since the release."""
@@ -108,10 +116,9 @@ def build(commit: str) -> str:
     return str(binary)
 
 
-def build_all() -> None:
+def build_previous() -> None:
     if not os.environ.get("A3_RELEASES"):
-        for commit in COMMITS.values():
-            build(commit)
+        build(COMMITS[PREVIOUS])
 
 
 def record(client: Client, key: bytes) -> dict[str, Any]:
@@ -126,4 +133,4 @@ def record(client: Client, key: bytes) -> dict[str, Any]:
 
 
 if __name__ == "__main__":
-    main(build_all)
+    main(build_previous)
