@@ -59,6 +59,7 @@ fn recorded_result_survives_a_floor_until_its_key_is_purged() {
 fn expired_result_is_ignored_after_a_purge() {
     let mut replicas = Replicas::new(3);
     outcomes(&mut replicas, &mut keyed(1, create(), 1), &[(10, [ALL, &[1], &[]])]);
+    replicas.now = at(RETENTION_MS);
     let version = Version { rmw: 4, ..Version::default() };
     let floor = Floor { written: Hlc(15), version, ballot: b(15) };
     for cell in &mut replicas.cells {
