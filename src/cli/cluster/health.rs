@@ -152,11 +152,10 @@ pub(super) fn summary(health: &HealthBody, dead_zones: &[&str], is_dev_fault: bo
 
 /// Lists which kinds of requests still work and which ones fail.
 fn availability_lines(health: &HealthBody) -> Vec<String> {
-    let HealthBody { slots_total, slots_at_quorum, slots_unavailable, .. } = health;
-    // Older nodes report only `slots_unavailable`.
-    let without_writes = health.slots_without_writes.max(*slots_unavailable);
+    let HealthBody { slots_total, slots_unavailable, .. } = health;
+    let without_writes = health.slots_without_writes;
     let served = slots_total.saturating_sub(without_writes);
-    let read_only = without_writes - slots_unavailable;
+    let read_only = without_writes.saturating_sub(*slots_unavailable);
 
     let mut lines = Vec::new();
     if without_writes == 0 {
@@ -177,8 +176,7 @@ fn availability_lines(health: &HealthBody) -> Vec<String> {
         ));
     }
 
-    let no_majority =
-        slots_total.saturating_sub(*slots_at_quorum).max(health.slots_without_conditions);
+    let no_majority = health.slots_without_conditions;
     if no_majority > 0 {
         lines.push(format!(
             "{fails}: conditional and linearizable requests in {no_majority} of {slots_total} slots"
@@ -215,7 +213,7 @@ fn describe_level_one(health: &HealthBody) -> String {
             "all keys can be written, and {} of {total} slots can be read; reads may be stale",
             total.saturating_sub(slots)
         ),
-        // Older nodes do not report this number.
+        // Nodes of release 0.12.0 do not report this number.
         None => "keys with a remaining copy can be read; reads may be stale".to_owned(),
     }
 }
@@ -264,8 +262,7 @@ fn describe_causes(health: &HealthBody, dead_zones: &[&str]) -> Vec<String> {
     causes
 }
 
-/// Returns advice on what to do about the members that are down. Nodes up to release 0.4.0 do not
-/// recommend a command in `if_lost`, so the advice then depends on how many members are down.
+/// Returns advice on what to do about the members that are down.
 fn advice_for_down_members(health: &HealthBody) -> Option<String> {
     // Without --host, the command would contact n1.
     let is_first_down = health.members_down.contains(&NodeNum(1).into());
@@ -299,6 +296,8 @@ mod tests {
             slots_total: 256,
             slots_at_quorum: at_quorum,
             slots_unavailable: unavailable,
+            slots_without_writes: unavailable,
+            slots_without_conditions: 256 - at_quorum,
             members_down: down.iter().map(|node| NodeNum(*node).into()).collect(),
             ..HealthBody::default()
         }

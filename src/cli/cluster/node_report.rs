@@ -94,9 +94,7 @@ fn parse_report(ready: &RestResponse, metrics: &RestResponse) -> NodeReport {
         disk_used_bytes: metric("a3_store_file_bytes")
             .map(|file| file + metric("a3_store_wal_bytes").unwrap_or(0.0)),
         disk_free_bytes: metric("a3_store_disk_free_bytes"),
-        // Releases up to 0.7.0 count only the reads of damaged rows.
-        damaged_rows: metric("a3_store_damaged_keys_total")
-            .or_else(|| metric("a3_store_damaged_rows_total")),
+        damaged_rows: metric("a3_store_damaged_keys_total"),
         rejected_repairs: metric("a3_store_prefix_rejected_repairs_total"),
     }
 }
@@ -146,7 +144,7 @@ mod tests {
                        process_start_time_seconds 3480.5\n\
                        a3_store_file_bytes 4096\n\
                        a3_store_wal_bytes 1000\n\
-                       a3_store_damaged_rows_total{a=\"b\"} 7\n";
+                       a3_store_damaged_keys_total{a=\"b\"} 7\n";
 
         let report = parse_report(&ready, &response(200, metrics));
 

@@ -37,8 +37,7 @@ impl Where {
         let placement = block_on(async {
             match client.get(host, &format!("{path}&copies=true")).await?.error_for_status() {
                 Ok(response) => response.json(),
-                // Try again without the copies. The node may be too old to report them, or our
-                // token may not be allowed to read the key.
+                // Try again without the copies, as our token may not be allowed to read the key.
                 Err(_) => fetch(&client, host, &path).await,
             }
         })?;

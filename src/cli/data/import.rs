@@ -412,11 +412,7 @@ impl ImportBody {
             ));
         }
         if !self.complete {
-            failures.push(match self.why_incomplete.as_str() {
-                // Release 0.2.0 does not report a reason.
-                "" => "the file may be incomplete".to_owned(),
-                reason => format!("the file is incomplete: {reason}"),
-            });
+            failures.push(format!("the file is incomplete: {}", self.why_incomplete));
         }
 
         if failures.is_empty() { Ok(()) } else { Err(CliError::Failed(failures.join("\n  "))) }
@@ -470,10 +466,10 @@ mod tests {
         let words = |text: &str| text.split_whitespace().map(str::to_owned).collect::<Vec<_>>();
         assert_eq!(words(&good.render())[6..], ["5", "3", "2", "0", "0", "0"]);
 
-        let truncated = parse(json!({"lines": 5, "stored": 5, "complete": false}));
+        let truncated = parse(json!({"lines": 5, "complete": false, "why_incomplete": "cut"}));
         assert_eq!(
             truncated.check_success(),
-            Err(CliError::Failed("the file may be incomplete".into()))
+            Err(CliError::Failed("the file is incomplete: cut".into()))
         );
 
         let skipped = |reason: &str| {

@@ -88,7 +88,7 @@ impl Merge {
     pub(in crate::cli) fn run(self) -> Result<(), CliError> {
         let patch = read_value(self.patch)?;
         if patch.is_empty() {
-            // A 0.3.0 node would mistake an empty PATCH for a request to change the expiry time.
+            // With --ttl, the node would take this for a request to change only the expiry time.
             return Err(CliError::Usage("the patch is empty".into()));
         }
         if self.ttl.is_some() && patch.trim_ascii() == b"null" {

@@ -16,9 +16,7 @@ pub(crate) struct LoadReport {
     #[serde(rename = "marks")]
     pub(in crate::cli) fault_marks: Vec<FaultMark>,
     /// The time between a client's increments.
-    #[serde(default)]
     pub(in crate::cli) interval_ms: u64,
-    #[serde(default)]
     pub(in crate::cli) timeout_ms: u64,
     /// One report per strategy. Empty until the workload has chosen its keys and request rate.
     #[serde(rename = "ways")]
@@ -69,7 +67,6 @@ pub(in crate::cli) struct CounterReport {
     pub(in crate::cli) strategy: IncrementStrategy,
     /// The first entry of `keys`. It is the only entry if every node stores all the data.
     pub(in crate::cli) key: String,
-    #[serde(default)]
     pub(in crate::cli) keys: Vec<String>,
     /// The counter's value in the newest version that a client has read or written.
     pub(in crate::cli) counter: u64,

@@ -25,7 +25,6 @@ pub(in crate::cli) struct DevState {
     pub(in crate::cli) nodes: Vec<DevNodeRow>,
     pub(in crate::cli) faults: FaultSet,
     /// The nodes that will drop the response to their next write.
-    #[serde(default)]
     #[serde(rename = "drops")]
     pub(in crate::cli) pending_response_drops: BTreeSet<u16>,
     /// `None` until the workload is first started.

@@ -92,8 +92,7 @@ impl DevParent {
     fn new(dir: PathBuf, me: NodeNum) -> Self {
         let faults = Arc::new(InjectedFaults::new(me));
 
-        // Older versions of `a3 dev` do not connect stdout to a socket. In that case, the node runs
-        // without a timeline recorder.
+        // The timeline goes to `a3 dev` through stdout. The node also runs without a recorder.
         let stdout = io::stdout().as_fd().try_clone_to_owned();
         let recorder = stdout.and_then(|socket| Recorder::start(socket.into())).ok();
 

@@ -171,7 +171,6 @@ fn describe_shortage(failure: &Failure) -> String {
     };
     let quorum = level.replies_needed(total);
 
-    // Do not reword this message: version 0.4.0 of the Python client matches its text.
     let mut text =
         format!("{available} of {total} {set_name}replicas {state}, {subject} needs {quorum}");
     let disk_faults = || failed_home_replicas(failure, placement).filter_map(describe_disk_fault);

@@ -1,7 +1,6 @@
 //! Rewrites the links in a response when a proxy serves the node under a path prefix.
 //!
-//! The proxy sends the prefix in `X-Forwarded-Prefix`. Relative links would work without it, but
-//! released versions of the CLI append `Location` directly to the node's address.
+//! The proxy sends the prefix in `X-Forwarded-Prefix`.
 
 use axum::http::header::{LINK, LOCATION};
 use axum::http::{HeaderMap, HeaderName, HeaderValue};

@@ -127,9 +127,6 @@ impl RestoreArgs {
         }
 
         restore.restore_keys(progress_path.as_deref(), &mut report).await?;
-        if report.has_unexplained_skips {
-            report.left_out.purged = restore.preview().await?.missing;
-        }
 
         // Restore the access tokens last, so that clients cannot use them to access a half-restored
         // cluster.

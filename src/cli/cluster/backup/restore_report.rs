@@ -22,10 +22,6 @@ pub(super) struct RestoreReport {
     expired: u64,
     refused: u64,
     pub(super) left_out: LeftOutKeys,
-    /// Whether keys were skipped without an explanation, as happens with nodes running release
-    /// 0.3.0.
-    #[serde(skip)]
-    pub(super) has_unexplained_skips: bool,
     pub(super) tokens: usize,
     pub(super) revocations: usize,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -53,7 +49,6 @@ impl RestoreReport {
         self.expired += result.expired;
         self.refused += result.refused;
 
-        self.has_unexplained_skips |= result.older > 0 && result.left_out.is_none();
         let LeftOutKeys { changed, deleted, purged } = result.left_out.unwrap_or_default();
         self.left_out.changed.append(changed);
         self.left_out.deleted.append(deleted);
@@ -87,7 +82,6 @@ impl RestoreReport {
     pub(super) fn has_no_skipped_keys(&self) -> bool {
         let LeftOutKeys { changed, deleted, purged } = &self.left_out;
         self.refused + changed.count + deleted.count + purged.count == 0
-            && !self.has_unexplained_skips
     }
 
     /// Fails if keys are still missing. Keys that clients deleted after the backup count as missing

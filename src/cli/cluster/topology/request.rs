@@ -82,11 +82,7 @@ impl RequestedChange {
     /// Reconstructs the request behind a topology change that another client started, using the
     /// change's description and the current cluster state.
     pub(super) fn infer_from_change(change: &ChangeBody, cluster: &ClusterBody) -> Option<Self> {
-        let node = || match &change.member {
-            Some(name) => name.to_string().parse::<NodeArg>().ok(),
-            // Nodes up to release 0.3.0 omit `member`, but `text` starts with the member's name.
-            None => change.text.split(' ').next()?.parse().ok(),
-        };
+        let node = || change.member.as_ref()?.to_string().parse::<NodeArg>().ok();
 
         Some(match change.change.as_str() {
             "join" => RequestedChange::Join { node: node()?, weight: 1, zone: None },
@@ -158,15 +154,12 @@ mod tests {
     }
 
     #[test]
-    fn node_is_inferred_from_the_member_field_or_the_text() {
-        for document in [
-            json!({"change": "leave", "member": "n2", "text": "any words"}),
-            json!({"change": "leave", "text": "n2 leaves"}),
-        ] {
-            let change = serde_json::from_value(document).unwrap();
-            let found = RequestedChange::infer_from_change(&change, &ClusterBody::default());
-            assert_eq!(found, Some(RequestedChange::Leave { node: NodeArg(2) }));
-        }
+    fn node_is_inferred_from_the_member_field() {
+        let change = serde_json::from_value(json!({"change": "leave", "member": "n2"})).unwrap();
+
+        let found = RequestedChange::infer_from_change(&change, &ClusterBody::default());
+
+        assert_eq!(found, Some(RequestedChange::Leave { node: NodeArg(2) }));
     }
 
     #[test]
