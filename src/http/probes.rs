@@ -173,8 +173,7 @@ parameters! {
         (
             "A3-Majority" = String, Header,
             description = "Setting this header to `true` is equivalent to the `majority` \
-                parameter. Use it if any node is older than 0.4.0, because those nodes reject the \
-                parameter but ignore the header."
+                parameter."
         ),
     ),
     responses((status = 200, description = "Ready.", body = ReadyBody)),

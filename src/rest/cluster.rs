@@ -23,10 +23,8 @@ struct ClusterBody {
     /// copies.
     rf: u8,
     /// The feature level of the cluster. It increases automatically once all members are upgraded.
-    #[serde(default)]
     features: u32,
     /// The highest feature level that this node's binary supports.
-    #[serde(default)]
     features_supported: u32,
     /// This node's `FEATURE_LEVEL_MAX` setting, if it is set.
     features_max: Option<u32>,
@@ -46,10 +44,8 @@ struct MemberBody {
     reachable: bool,
     /// The round-trip time from the responding node, in milliseconds. Null for the responding node
     /// itself and for unresponsive members.
-    #[serde(default)]
     round_trip_ms: Option<u32>,
     /// The reasons why the member is degraded, as in `/cluster/health`.
-    #[serde(default)]
     sick: Vec<String>,
     /// The number of slots (out of 256) for which the member is a home replica.
     slots: usize,
@@ -83,7 +79,6 @@ struct MemberBody {
     hints_kept: Option<Vec<HintsKeptBody>>,
     /// A hash of the member's per-prefix rules, such as DEFAULT_TTL. It should be the same on all
     /// members.
-    #[serde(default)]
     prefix_rules: Option<String>,
 }
 
@@ -124,22 +119,18 @@ struct HealthBody {
     hints_pending: u64,
     /// The number of slots that cannot store values within the timeout because members are down or
     /// degraded.
-    #[serde(default)]
     slots_without_writes: usize,
     /// The number of slots that cannot accept conditional writes because members are down or
     /// degraded.
-    #[serde(default)]
     slots_without_conditions: usize,
     /// The number of slots whose reachable replicas may be missing a write that a majority
     /// acknowledged. Prefix watches fail unless this is 0.
-    #[serde(default)]
     slots_uncovered: usize,
     /// The `a3` command to run if the members that are down have lost their disks: `leave`,
     /// `replace` or `recover`. Whenever `leave` is suggested, `replace` works too.
     #[serde(default, skip_serializing_if = "Option::is_none")] #[schema(nullable = false)]
     if_lost: Option<String>,
     /// The members that are reachable but degraded.
-    #[serde(default)]
     sick: Vec<DegradationBody>,
 }
 

@@ -5,8 +5,7 @@ use a3_types::text::escape_line;
 use super::NodeName;
 use super::states::WriteOutcome;
 
-/// Sending this header to `/readyz` is equivalent to adding `?majority`, except that older nodes
-/// that lack the majority check simply ignore the header.
+/// Sending this header to `/readyz` is equivalent to adding `?majority`.
 pub const A3_MAJORITY: &str = "a3-majority";
 /// In a request, lists the clusters that may serve it. In a response, names the node's cluster.
 pub const A3_CLUSTER: &str = "a3-cluster";
