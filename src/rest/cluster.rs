@@ -247,6 +247,9 @@ struct PlacementBody {
     /// With `copies=true`, the copy on each home replica that replied.
     #[serde(skip_serializing_if = "Option::is_none")] #[schema(nullable = false)]
     copies: Option<Vec<CopyBody>>,
+    /// With `copies=true`, the home replicas whose copy is damaged, if any.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    damaged: Vec<NodeName>,
 }
 
 /// The hints that the node stores for others.

@@ -31,7 +31,6 @@ macro_rules! documents {
 }
 
 pub mod cluster;
-pub(crate) mod placement;
 pub mod problem;
 pub mod records;
 pub mod repair;

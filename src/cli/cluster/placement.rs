@@ -10,7 +10,6 @@ use crate::cli::client::{Client, HostArgs, block_on, fetch};
 use crate::cli::output::{self, Output};
 use crate::rest::NodeName;
 use crate::rest::cluster::PlacementBody;
-use crate::rest::placement::PlacementReport;
 use crate::rest::records::CopyBody;
 
 /// Show a key's home replicas and fallbacks.
@@ -51,9 +50,9 @@ pub(in crate::cli) fn placement_path(key: &[u8]) -> String {
     format!("/cluster/placement?key={}", percent_encode(key, NON_ALPHANUMERIC))
 }
 
-fn render(report: &PlacementReport) -> String {
-    let PlacementReport { placement, damaged } = report;
-    let PlacementBody { slot, token, home_replicas, fallbacks, reachable, copies, .. } = placement;
+fn render(placement: &PlacementBody) -> String {
+    let PlacementBody { slot, token, home_replicas, fallbacks, reachable, copies, damaged, .. } =
+        placement;
     let header = ["NODE", "ROLE", "REACHABLE", "COPY"];
     let mut table = output::new_table(if copies.is_some() { &header } else { &header[..3] });
 
@@ -146,7 +145,7 @@ mod tests {
 
     #[test]
     fn home_replicas_come_before_fallbacks() {
-        let placement: PlacementReport = serde_json::from_value(serde_json::json!({
+        let placement: PlacementBody = serde_json::from_value(serde_json::json!({
             "slot": "0c", "token": "0c9a", "home_replicas": ["n3", "n1"], "fallbacks": ["n2"],
             "reachable": ["n1", "n2"],
         }))

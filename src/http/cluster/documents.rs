@@ -179,6 +179,7 @@ impl From<PlacementView> for PlacementBody {
             group_fallbacks: node_names(&view.group_fallbacks),
             reachable: node_names(&view.reachable),
             copies: None,
+            damaged: Vec::new(),
         }
     }
 }

@@ -28,7 +28,6 @@ use super::{Api, ApiState};
 use crate::http::kv::timeout::{Scope, default_timeout};
 use crate::rest::cluster::{ClusterBody, HealthBody, HintsBody, PlacementBody, RingBody};
 use crate::rest::node_names;
-use crate::rest::placement::PlacementReport;
 use crate::rest::records::CopyBody;
 
 pub(super) fn routes() -> OpenApiRouter<Arc<ApiState>> {
@@ -113,32 +112,27 @@ parameters! {
     operation_id = "getPlacement",
     tag = "cluster",
     params(PlacementParameters),
-    responses((
-        status = 200,
-        description = "The key's slot and replicas.",
-        body = PlacementReport
-    )),
+    responses((status = 200, description = "The key's slot and replicas.", body = PlacementBody)),
 )]
-async fn placement(State(api): Api, request: Parts) -> Result<Json<PlacementReport>, Problem> {
+async fn placement(State(api): Api, request: Parts) -> Result<Json<PlacementBody>, Problem> {
     let (params, query) = PlacementParameters::read(request.uri.query());
     query.finish()?;
     let key = parse_key(params.key.unwrap_or_default())?;
 
     let mut placement =
         PlacementBody::from(api.node.placement(&key).ok_or_else(no_cluster_problem)?);
-    let mut damaged = Vec::new();
     if params.copies == Some(true) {
         if let Some(holder) = TokenHolder::from_extensions(&request.extensions) {
             holder.check_key_access(&key, false)?;
         }
 
-        damaged = node_names(&api.node.damaged_replicas(&key).await);
+        placement.damaged = node_names(&api.node.damaged_replicas(&key).await);
         let mut copies = read_copies(&api, key).await;
         // A replica with a damaged row may still reply from its cache.
-        copies.retain(|copy| !damaged.contains(&copy.node));
+        copies.retain(|copy| !placement.damaged.contains(&copy.node));
         placement.copies = Some(copies);
     }
-    Ok(Json(PlacementReport { placement, damaged }))
+    Ok(Json(placement))
 }
 
 /// Reads the key's copy from each home replica that replies. Uses consistency level `one` to avoid
