@@ -80,28 +80,12 @@ pub(in crate::http) fn parse_key(bytes: Bytes) -> Result<Key, Problem> {
 /// Removes one level of percent-encoding. Returns `None` if a `%` is not followed by two
 /// hexadecimal digits.
 pub(in crate::http) fn percent_decode(raw: &[u8]) -> Option<Cow<'_, [u8]>> {
-    let Some(first) = raw.iter().position(|b| *b == b'%') else {
-        return Some(Cow::Borrowed(raw));
-    };
+    // The library would keep such a `%` as it is, and so guess which key the client meant.
+    let starts_with_escape =
+        |rest: &[u8]| rest.get(..2).is_some_and(|digits| digits.iter().all(u8::is_ascii_hexdigit));
+    let is_valid = raw.split(|byte| *byte == b'%').skip(1).all(starts_with_escape);
 
-    let (plain, mut rest) = raw.split_at(first);
-    let mut decoded = Vec::with_capacity(raw.len());
-    decoded.extend_from_slice(plain);
-    while let Some((byte, tail)) = rest.split_first() {
-        if *byte == b'%' {
-            let [high, low, ..] = tail else { return None };
-            decoded.push(hex_digit_value(*high)? << 4 | hex_digit_value(*low)?);
-            rest = tail.get(2..)?;
-        } else {
-            decoded.push(*byte);
-            rest = tail;
-        }
-    }
-    Some(Cow::Owned(decoded))
-}
-
-fn hex_digit_value(digit: u8) -> Option<u8> {
-    char::from(digit).to_digit(16).map(|n| n as u8)
+    is_valid.then(|| percent_encoding::percent_decode(raw).into())
 }
 
 #[cfg(test)]
