@@ -5,7 +5,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use a3_ports::Entropy;
 use a3_types::trace::is_request_id;
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
-use bytes::Bytes;
 
 pub(super) static X_REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 
@@ -31,20 +30,9 @@ impl RequestIdGenerator {
 
     fn generate(&self) -> HeaderValue {
         let sequence = self.next_number.fetch_add(1, Ordering::Relaxed);
-        let mut id = [0u8; 24];
-        write_hex(self.prefix, &mut id[..12]);
-        write_hex(sequence, &mut id[12..]);
+        let id = format!("{:012x}{sequence:012x}", self.prefix);
 
         // Hexadecimal digits are always a valid header value.
-        HeaderValue::from_maybe_shared(Bytes::copy_from_slice(&id))
-            .unwrap_or(HeaderValue::from_static(""))
-    }
-}
-
-/// Fills `digits` with the low-order hexadecimal digits of `number`.
-fn write_hex(mut number: u64, digits: &mut [u8]) {
-    for digit in digits.iter_mut().rev() {
-        *digit = b"0123456789abcdef"[(number & 15) as usize];
-        number >>= 4;
+        HeaderValue::try_from(id).unwrap_or(HeaderValue::from_static(""))
     }
 }
