@@ -2,6 +2,7 @@
 
 use a3_types::TraceStepKind;
 use a3_types::text::pluralize;
+use textwrap::WordSplitter;
 
 use crate::rest::NodeName;
 use crate::rest::traces::{TraceBody, TraceStepBody};
@@ -72,10 +73,13 @@ impl DiagramLanes<'_> {
         // A note starts at its node's lane, and overwrites the lanes to the right.
         let width = if kind == TraceStepKind::Note { node } else { cells.len() };
         let text_width = DIAGRAM_COLUMNS.saturating_sub(TIME_COLUMNS + width).max(TEXT_COLUMNS_MIN);
+        let options = textwrap::Options::new(text_width)
+            .break_words(false)
+            .word_splitter(WordSplitter::NoHyphenation);
 
         let mut time = format!("{:.1}", step.at_us as f64 / 1000.0);
         let mut lines = Vec::new();
-        for text in wrap(&text, text_width) {
+        for text in textwrap::wrap(&text, options) {
             let drawing: String = cells[..width].iter().collect();
             lines.push(format!("{time:>6}  {drawing}{text}"));
 
@@ -131,20 +135,6 @@ fn draw(cells: &mut [char], column: usize, text: &str) {
     for (cell, symbol) in cells.iter_mut().skip(column).zip(text.chars()) {
         *cell = symbol;
     }
-}
-
-/// Wraps text at spaces. Always returns at least one line.
-fn wrap(text: &str, columns: usize) -> Vec<String> {
-    let mut lines: Vec<String> = Vec::new();
-    for word in text.split(' ') {
-        match lines.last_mut() {
-            Some(line) if line.chars().count() + word.chars().count() < columns => {
-                line.extend([" ", word]);
-            }
-            _ => lines.push(word.to_owned()),
-        }
-    }
-    lines
 }
 
 #[cfg(test)]

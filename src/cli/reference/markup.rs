@@ -5,6 +5,10 @@
 
 use std::io::{self, IsTerminal as _};
 
+use clap::builder::styling::{AnsiColor, Style};
+use textwrap::core::{Word, display_width};
+use textwrap::wrap_algorithms::wrap_first_fit;
+
 use crate::cli::output::terminal::TerminalSize;
 
 /// The maximum width of a paragraph, in columns. Longer lines are hard to read.
@@ -76,13 +80,6 @@ fn split_link(text: &str) -> Option<(&str, &str)> {
     Some((label, rest))
 }
 
-/// A word that is ready to print. Its width excludes any escape sequences in its text.
-#[derive(Default)]
-struct StyledWord {
-    text: String,
-    width: usize,
-}
-
 /// Formats text for stdout, taking the terminal's width and ANSI style support into account.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::cli) struct Screen {
@@ -104,19 +101,19 @@ impl Screen {
     }
 
     pub(in crate::cli) fn bold(self, text: &str) -> String {
-        self.styled("1", text)
+        self.styled(Style::new().bold(), text)
     }
 
     pub(in crate::cli) fn code(self, text: &str) -> String {
-        self.styled("36", text)
+        self.styled(AnsiColor::Cyan.on_default(), text)
     }
 
     pub(in crate::cli) fn faint(self, text: &str) -> String {
-        self.styled("2", text)
+        self.styled(Style::new().dimmed(), text)
     }
 
-    fn styled(self, style: &str, text: &str) -> String {
-        if self.is_styled { format!("\x1b[{style}m{text}\x1b[0m") } else { text.to_owned() }
+    fn styled(self, style: Style, text: &str) -> String {
+        if self.is_styled { format!("{style}{text}{style:#}") } else { text.to_owned() }
     }
 
     /// Styles `text` and wraps it to the screen width. Code spans are never split, so that the
@@ -128,49 +125,40 @@ impl Screen {
     /// Formats `label` followed by the word-wrapped `line`. Continuation lines are indented by the
     /// label's width.
     pub(in crate::cli) fn render_item(self, label: &str, line: &str) -> String {
-        let indent = label.chars().count();
-        let mut result = label.to_owned();
-        let mut column = indent;
+        let indent = " ".repeat(display_width(label));
+        let columns = self.columns.saturating_sub(indent.len());
 
-        for StyledWord { text, width } in self.styled_words(line) {
-            if column > indent && column + 1 + width > self.columns {
-                result.push_str(&format!("\n{:indent$}", ""));
-                column = indent;
-            } else if column > indent {
-                result.push(' ');
-                column += 1;
-            }
-            result.push_str(&text);
-            column += width;
+        let texts = self.styled_words(line);
+        let words: Vec<Word> = texts.iter().map(|text| Word::from(text)).collect();
+        let mut rows = Vec::new();
+        for row in wrap_first_fit(&words, &[columns as f64]) {
+            rows.push(row.iter().map(|word| word.word).collect::<Vec<_>>().join(" "));
         }
 
-        result
+        format!("{label}{}", rows.join(&format!("\n{indent}")))
     }
 
-    /// Splits a line into styled words. A code span counts as a single word.
-    fn styled_words(self, line: &str) -> Vec<StyledWord> {
+    /// Splits a line into styled words, each followed by a space. A code span counts as one word.
+    fn styled_words(self, line: &str) -> Vec<String> {
         let mut words = Vec::new();
-        let mut word = StyledWord::default();
+        let mut word = String::new();
 
         for (kind, part) in parse_spans(line) {
             for (index, piece) in part.split(|c| c == ' ' && kind != Markup::Code).enumerate() {
                 if index > 0 {
-                    words.push(std::mem::take(&mut word));
+                    words.push(std::mem::take(&mut word) + " ");
                 }
-
-                let (styled, delimiter_width) = match kind {
-                    Markup::Plain => (piece.to_owned(), 0),
-                    Markup::GlossaryTerm => (self.bold(piece), 0),
-                    Markup::Code if self.is_styled => (self.code(piece), 0),
-                    Markup::Code => (format!("`{piece}`"), 2),
+                word += &match kind {
+                    Markup::Plain => piece.to_owned(),
+                    Markup::GlossaryTerm => self.bold(piece),
+                    Markup::Code if self.is_styled => self.code(piece),
+                    Markup::Code => format!("`{piece}`"),
                 };
-                word.text.push_str(&styled);
-                word.width += piece.chars().count() + delimiter_width;
             }
         }
 
-        words.push(word);
-        words.retain(|word| word.width > 0);
+        words.push(word + " ");
+        words.retain(|word| display_width(word) > 1);
         words
     }
 }
