@@ -18,8 +18,8 @@ use utoipa_axum::routes;
 
 use super::problem::{Code, Problem};
 use super::request::query::NoParameters;
-use super::response::date;
 use super::{Api, ApiState};
+use crate::rest::date;
 
 pub(super) fn routes() -> OpenApiRouter<Arc<ApiState>> {
     OpenApiRouter::new().routes(routes!(backup))
@@ -81,8 +81,7 @@ async fn backup(State(api): Api, _: NoParameters) -> Result<Response, Problem> {
 
 /// Returns a file name such as `a3-n2-<cluster>-20261129T141334000Z.db`.
 fn file_name(about: &BackupMetadata) -> String {
-    let time: String =
-        date::rfc3339(about.taken_ms).chars().filter(char::is_ascii_alphanumeric).collect();
+    let time = date::for_file_name(about.taken_ms);
     format!("a3-{}-{}-{time}.db", about.node, about.cluster)
 }
 

@@ -31,6 +31,7 @@ macro_rules! documents {
 }
 
 pub mod cluster;
+pub(crate) mod date;
 pub mod problem;
 pub mod records;
 pub mod repair;

@@ -30,6 +30,7 @@ use crate::cli::dev::lessons::lesson::Lesson;
 use crate::cli::dev_control::request::{ControlRequest, FaultKind};
 use crate::cli::dev_control::socket::ControlReply;
 use crate::cli::dev_control::state::{DevState, PAUSED};
+use crate::rest::date::rfc3339;
 use crate::system::{SystemClock, Tasks};
 
 /// The longest delay that can be injected. It is far above the request timeout.
@@ -216,9 +217,9 @@ impl RunningCluster {
             self.history.pop_front();
         }
 
-        let time = time::Time::MIDNIGHT + Duration::from_millis(SystemClock.wall_ms());
-        let (hour, minute, second, ms) = time.as_hms_milli();
-        self.history.push_back(format!("{hour:02}:{minute:02}:{second:02}.{ms:03} {description}"));
+        let now = rfc3339(SystemClock.wall_ms());
+        let (_date, time) = now.trim_end_matches('Z').split_once('T').unwrap_or_default();
+        self.history.push_back(format!("{time} {description}"));
     }
 
     /// Executes a request and prints its effect.

@@ -1,7 +1,6 @@
 //! Responses to requests for a key: a value, a receipt, or a problem.
 
 pub(super) mod budget;
-pub(super) mod date;
 pub(super) mod documents;
 pub(super) mod event_stream;
 pub(super) mod failure;
@@ -26,6 +25,7 @@ use super::problem::{Code, Problem};
 use super::request::conditions::{ReadConditions, ReadDecision, prefers_representation};
 use super::request::etag::VersionHeaders;
 use super::request::range::requested_range;
+use crate::rest::date::rfc3339;
 use crate::rest::records::{ReceiptBody, RecordBody};
 use failure::{condition_failed, failure_problem};
 use operation::FailedOperation;
@@ -324,7 +324,7 @@ pub(super) fn http_date(ms: u64) -> String {
 
 fn insert_expiry(headers: &mut HeaderMap, expires_at_ms: Option<u64>) {
     if let Some(ms) = expires_at_ms
-        && let Ok(date) = HeaderValue::from_maybe_shared(Bytes::from(date::rfc3339(ms)))
+        && let Ok(date) = HeaderValue::from_maybe_shared(Bytes::from(rfc3339(ms)))
     {
         headers.insert(A3_EXPIRES_AT.clone(), date);
     }

@@ -18,11 +18,11 @@ use a3_storage::sync_directory;
 use a3_types::Slot;
 use a3_types::text::pluralize;
 use serde::{Deserialize, Serialize};
-use time::UtcDateTime;
 
 use super::files::{NewFile, StoredFile, VerifiedFile};
 use crate::cli::CliError;
 use crate::cli::output::part_file::write_error;
+use crate::rest::date;
 
 const MANIFEST_FILE: &str = "manifest.json";
 pub(super) const TOKENS_FILE: &str = "tokens.json";
@@ -89,13 +89,7 @@ impl Manifest {
 
     /// Returns the name of the backup's directory, such as `20261129T141334000Z`.
     pub(super) fn directory_name(&self) -> String {
-        let started_at = UtcDateTime::from_unix_timestamp((self.started_ms / 1000) as i64)
-            .unwrap_or(UtcDateTime::MAX);
-
-        let date = started_at.date().to_string().replace('-', "");
-        let (hour, minute, second) = started_at.as_hms();
-        let ms = self.started_ms % 1000;
-        format!("{date}T{hour:02}{minute:02}{second:02}{ms:03}Z")
+        date::for_file_name(self.started_ms)
     }
 }
 
