@@ -189,7 +189,9 @@ fn learner_who_quits_between_lessons_continues_with_the_next() {
 fn output_of_commands_fits_the_terminal() {
     let home = tempfile::tempdir().unwrap();
     let (dev, _) = dev(home.path(), "");
-    let run = |line: &str| Terminal::run(home.path(), &format!("env A3_HOST=n1 a3 {line}"));
+    // Progress lines need a terminal type.
+    let a3 = "env TERM=xterm A3_HOST=n1 a3";
+    let run = |line: &str| Terminal::run(home.path(), &format!("{a3} {line}"));
 
     run("put a/key/of/twenty/bytes blue");
     let listing = run("ls --long");
@@ -197,10 +199,16 @@ fn output_of_commands_fits_the_terminal() {
     assert_eq!(header, ["BYTES", "VERSION", "TYPE", "EXPIRES", "KEY"]);
     assert_eq!(run("ls --long | wc -l").trim(), "1", "scripts get no header");
 
+    assert!(run("du").contains("keys counted: 1, "));
+    assert!(run("export keys.ndjson").contains(" B received, "));
+    run("backup --cluster backups");
+    assert!(run("backup --verify backups").contains("%), "));
+    assert!(!run("du 2>&1 | cat").contains("keys counted"), "scripts get no progress");
+
     run("dev add");
     for line in ["ring", "change --wait", "dev ls", "repair --wait", "events", "config"] {
         // Ignore the exit code, which is 3 if the change has already finished.
-        Terminal::start(home.path(), &format!("env A3_HOST=n1 a3 {line}")).finish();
+        Terminal::start(home.path(), &format!("{a3} {line}")).finish();
     }
     run("weight n4 2 --yes --wait");
 

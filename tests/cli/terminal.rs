@@ -134,7 +134,7 @@ impl Terminal {
         let (code, text) = self.exit();
 
         // Each progress update begins by erasing the previous one.
-        for line in text.lines().flat_map(|line| line.split("\x1b[K")) {
+        for line in text.lines().flat_map(|line| line.split("\x1b[2K")) {
             // Paths are never wrapped, and temporary paths are long on macOS.
             let is_path = line.trim_start().starts_with('/') && !line.trim().contains(' ');
             assert!(

@@ -12,7 +12,7 @@ use crate::cli::CliError;
 use crate::cli::arguments::{parse_duration_arg, with_wait_limit};
 use crate::cli::client::{Client, Host, HostArgs, RestResponse, block_on};
 use crate::cli::error::STATUS_ADVICE;
-use crate::cli::output::terminal::show_progress;
+use crate::cli::output::progress::StatusLine;
 use crate::cli::output::{self, Output, from_json};
 use crate::rest::repair::{OperationBody, RepairBody};
 use crate::rest::states::OperationStatus;
@@ -91,14 +91,14 @@ async fn poll_until_finished(
     response: &RestResponse,
 ) -> Result<Value, CliError> {
     let mut document = response.json()?;
+    let status_line = StatusLine::new();
     loop {
         let operation: OperationBody = from_json(&document)?;
         if operation.state != OperationStatus::Running {
-            show_progress("");
             return Ok(document);
         }
 
-        show_progress(&progress_line(&operation));
+        status_line.show(&progress_line(&operation));
         tokio::time::sleep(POLL_INTERVAL).await;
 
         // Do not follow the `Location` header, which may or may not include a proxy's path prefix.

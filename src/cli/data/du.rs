@@ -16,8 +16,7 @@ use super::prefix::{fetch_page, warn_about_wildcard};
 use crate::cli::CliError;
 use crate::cli::arguments::{PrefixArgs, display_key};
 use crate::cli::client::{Client, HostArgs, ListingLevelArgs, block_on};
-use crate::cli::output::key_progress::KeyProgress;
-use crate::cli::output::{self, Output};
+use crate::cli::output::{self, Output, progress};
 use crate::rest::{encode_key, key_bytes};
 
 const EXAMPLES: &str = "Examples:
@@ -71,7 +70,7 @@ impl Du {
         let prefix = self.prefix.bytes();
         let mut usage = Usage { limit: self.limit.into(), ..Usage::default() };
         let mut cursor: Option<String> = None;
-        let mut progress = KeyProgress::new("counted");
+        let progress = progress::keys("counted");
 
         loop {
             let page =
@@ -82,7 +81,7 @@ impl Du {
                 let bytes = item.bytes.unwrap_or(0).saturating_add(key.len() as u64);
                 usage.add(group_of(&key, prefix.len(), self.delimiter.as_bytes()), bytes);
             }
-            progress.show(usage.total.keys);
+            progress.set_position(usage.total.keys);
 
             cursor = page.next;
             if cursor.is_none() {

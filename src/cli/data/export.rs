@@ -17,6 +17,7 @@ use clap::Args;
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use hyper::header::HeaderMap;
+use indicatif::ProgressBar;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use serde::Serialize;
 use serde_json::json;
@@ -28,8 +29,7 @@ use crate::cli::client::{
     Host, HostArgs, ListingLevelArgs, RESPONSE_TIMEOUT, block_on, download, next_frame_with_timeout,
 };
 use crate::cli::output::part_file::PartFile;
-use crate::cli::output::transfer::TransferProgressLine;
-use crate::cli::output::{self, Output};
+use crate::cli::output::{self, Output, progress};
 use crate::rest::records::{ErrorLine, ExportEndBody, ExportEndLine};
 
 /// How much of each line is buffered, in case it turns out to be the final summary line.
@@ -144,10 +144,9 @@ impl Export {
         let mut body = download(&self.target.host, &path, HeaderMap::new()).await?;
 
         let mut writer = destination.open()?;
-        let mut progress = TransferProgressLine::new("received");
-        if matches!(writer, ExportWriter::Stdout) && io::stdout().is_terminal() {
-            progress.hide();
-        }
+        let prints_records = matches!(writer, ExportWriter::Stdout) && io::stdout().is_terminal();
+        let progress =
+            if prints_records { ProgressBar::hidden() } else { progress::bytes("received", None) };
 
         let mut last_line = LastLineBuffer::default();
         let mut bytes = 0;
@@ -155,10 +154,7 @@ impl Export {
             let data = match next_data(&mut body, &self.target.host).await {
                 Ok(Some(data)) => data,
                 Ok(None) => break,
-                Err(error) => {
-                    progress.clear();
-                    return Err(writer.incomplete_error(&error.to_string()));
-                }
+                Err(error) => return Err(writer.incomplete_error(&error.to_string())),
             };
 
             bytes += data.len() as u64;
@@ -166,9 +162,9 @@ impl Export {
             if !writer.write_unless_closed(&data)? {
                 return Ok(());
             }
-            progress.show(bytes);
+            progress.set_position(bytes);
         }
-        progress.clear();
+        progress.finish_and_clear();
 
         // Only NDJSON ends with a summary line, which proves that the export is complete.
         let end = match format {

@@ -22,6 +22,7 @@ use http_body_util::{BodyExt as _, StreamBody};
 use hyper::Method;
 use hyper::body::{Frame, Incoming};
 use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderValue};
+use indicatif::ProgressBar;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode, utf8_percent_encode};
 use serde_json::Value;
 use tokio::io::AsyncReadExt as _;
@@ -33,8 +34,7 @@ use crate::cli::arguments::{KeyArg, key_parser};
 use crate::cli::client::{
     Host, HostArgs, RESPONSE_TIMEOUT, RequestBody, block_on, send_streaming, with_timeout,
 };
-use crate::cli::output::transfer::TransferProgressLine;
-use crate::cli::output::{self, Output, from_json};
+use crate::cli::output::{self, Output, from_json, progress};
 use crate::rest::problem::{
     ImportBody, LABEL_COLUMN, LeftOutKeys, LinePreview, LineProblem, ProblemBody,
 };
@@ -199,7 +199,7 @@ impl Import {
         let host = &self.target.host;
         // The total size is known only for a regular file, not for a pipe.
         let total = file.metadata().ok().filter(Metadata::is_file).map(|metadata| metadata.len());
-        let progress = TransferProgressLine::new("sent").with_total(total);
+        let progress = progress::bytes("sent", total);
 
         let bytes_sent = Arc::new(AtomicU64::new(0));
         let response = send_streaming(
@@ -280,7 +280,7 @@ fn report_failure(status: u16, body: &[u8]) -> CliError {
 async fn with_progress<T>(
     response: impl Future<Output = Result<T, CliError>>,
     bytes_sent: &AtomicU64,
-    mut progress: TransferProgressLine,
+    progress: ProgressBar,
     host: &Host,
 ) -> Result<T, CliError> {
     tokio::pin!(response);
@@ -296,7 +296,7 @@ async fn with_progress<T>(
         }
 
         let bytes = bytes_sent.load(Ordering::Relaxed);
-        progress.show(bytes);
+        progress.set_position(bytes);
         if bytes > last_bytes {
             last_bytes = bytes;
             last_progress_at = Instant::now();
@@ -308,7 +308,7 @@ async fn with_progress<T>(
         }
     };
 
-    progress.clear();
+    progress.finish_and_clear();
     response
 }
 
@@ -434,7 +434,7 @@ mod tests {
             sleep(time).await;
             Ok(7)
         };
-        let progress = || TransferProgressLine::new("sent");
+        let progress = ProgressBar::hidden;
 
         let soon = after(Duration::from_secs(14 * 60));
         assert_eq!(with_progress(soon, &bytes_sent, progress(), &host).await, Ok(7));

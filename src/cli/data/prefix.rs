@@ -8,8 +8,7 @@ use serde_json::{Value, json};
 
 use crate::cli::CliError;
 use crate::cli::client::{Client, Host, ListingLevelArgs, fetch, timeout_parameter};
-use crate::cli::output::key_progress::KeyProgress;
-use crate::cli::output::{Output, from_json};
+use crate::cli::output::{Output, from_json, progress};
 use crate::rest::problem::ProblemBody;
 use crate::rest::records::{ItemBody, PageBody};
 use crate::rest::{encode_key, key_bytes};
@@ -92,14 +91,14 @@ impl PrefixDeletion<'_> {
     /// Deletes the keys. `counts` is updated after each batch, so it is useful even after an error.
     pub(in crate::cli) async fn run(&self, counts: &mut DeletionCounts) -> Result<(), CliError> {
         let mut cursor: Option<String> = None;
-        let mut progress = KeyProgress::new("deleted");
+        let progress = progress::keys("deleted");
 
         loop {
             let page = self.next_page(cursor.as_deref()).await?;
             for batch in split_into_batches(&page.items) {
                 let response = self.delete(batch).await?;
                 counts.add(from_json(&response)?);
-                progress.show(counts.deleted);
+                progress.set_position(counts.deleted);
             }
 
             cursor = page.next;

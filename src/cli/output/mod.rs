@@ -1,10 +1,9 @@
 //! Command output as tables, JSON or raw bytes, and confirmation prompts.
 
-pub(super) mod key_progress;
 pub(super) mod part_file;
+pub(super) mod progress;
 pub(super) mod shell;
 pub(super) mod terminal;
-pub(in crate::cli) mod transfer;
 
 use std::ffi::OsString;
 use std::io::{self, BufRead as _, IsTerminal as _, Write as _};

@@ -1,6 +1,6 @@
 //! Fits text to a terminal. Only escaping also applies to a pipe or a file.
 
-use std::io::{self, IsTerminal as _, Write as _};
+use std::io;
 use std::os::fd::AsFd;
 
 use textwrap::core::{Word, display_width};
@@ -8,8 +8,6 @@ use textwrap::{Options, WordSeparator, WordSplitter};
 
 /// When text is wrapped, an `a3` command of up to this many bytes is kept on one line.
 const UNBREAKABLE_COMMAND_BYTES_MAX: usize = 48;
-/// The escape sequence that moves the cursor to the start of the line and erases the line.
-const ERASE_LINE: &str = "\r\x1b[K";
 
 #[derive(Clone, Copy, Debug)]
 pub(in crate::cli) struct TerminalSize {
@@ -106,28 +104,6 @@ fn unbreakable_pieces(line: &str) -> Box<dyn Iterator<Item = Word<'_>> + '_> {
     Box::new(pieces.into_iter())
 }
 
-/// Overwrites the progress line on stderr, if that is a terminal. An empty string erases the line.
-pub(in crate::cli) fn show_progress(text: &str) {
-    let mut stderr = io::stderr();
-    if stderr.is_terminal() {
-        // Keep the text on one row, because `ERASE_LINE` clears only the row that the cursor is on.
-        // The last column is reserved for the cursor.
-        let width = TerminalSize::from_stream(&stderr).map_or(usize::MAX, |size| size.columns - 1);
-        // Progress is cosmetic, so write errors are ignored.
-        let _ = write!(stderr, "{ERASE_LINE}{}", truncate(&escape_controls(text), width));
-    }
-}
-
-/// Shortens `text` to fit, preferably by dropping comma-separated clauses from its end.
-fn truncate(mut text: &str, columns: usize) -> String {
-    while display_width(text) > columns
-        && let Some((first, _)) = text.rsplit_once(", ")
-    {
-        text = first;
-    }
-    text.chars().take(columns).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -153,13 +129,5 @@ mod tests {
     fn command_stays_on_one_line() {
         let text = "to go on, run: a3 leave n2. Then wait for it";
         assert_eq!(wrap(text, 24), "to go on, run:\n  a3 leave n2. Then wait\n  for it");
-    }
-
-    #[test]
-    fn progress_drops_whole_clauses_first() {
-        assert_eq!(
-            [30, 12, 3].map(|n| truncate("1 of 9, 2 sent, 3s left", n)),
-            ["1 of 9, 2 sent, 3s left", "1 of 9", "1 o"]
-        );
     }
 }

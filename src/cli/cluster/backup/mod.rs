@@ -34,8 +34,7 @@ use crate::cli::client::{
     send_streaming,
 };
 use crate::cli::output::part_file::PartFile;
-use crate::cli::output::transfer::TransferProgressLine;
-use crate::cli::output::{self, Output};
+use crate::cli::output::{self, Output, progress};
 use crate::rest::cluster::{ClusterBody, HealthBody};
 
 /// How long a node may take to copy and verify its database before it starts to respond.
@@ -224,7 +223,7 @@ async fn receive_and_verify(
 
     let mut sha256 = Context::new(&SHA256);
     let mut bytes = 0;
-    let mut progress = TransferProgressLine::new("received");
+    let progress = progress::bytes("received", None);
     while let Some(frame) = next_frame_with_timeout(FRAME_TIMEOUT, host, body.frame()).await? {
         let frame = frame
             .map_err(|e| unavailable(format!("the backup was interrupted: {}", root_cause(&e))))?;
@@ -233,9 +232,9 @@ async fn receive_and_verify(
         part.write(&data)?;
         sha256.update(&data);
         bytes += data.len() as u64;
-        progress.show(bytes);
+        progress.set_position(bytes);
     }
-    progress.clear();
+    progress.finish_and_clear();
 
     if bytes != headers.bytes {
         return Err(unavailable(format!(

@@ -32,8 +32,7 @@ use crate::cli::arguments::{KeyArg, display_key, key_parser};
 use crate::cli::client::{
     Client, Host, RequestBody, credentials, fetch, root_cause, send_streaming,
 };
-use crate::cli::output::transfer::TransferProgressLine;
-use crate::cli::output::{self, Output, ask_yes_no};
+use crate::cli::output::{self, Output, ask_yes_no, progress};
 use crate::rest::cluster::HealthBody;
 use crate::rest::problem::{ImportBody, ProblemBody};
 use crate::rest::tokens::{TOKENS_PER_RESTORE_MAX, TokensBody};
@@ -268,7 +267,7 @@ impl Restore<'_> {
         let lists_keys = self.args.dry_run && !self.output.is_json();
         let mut comparison = Comparison::new(&self.client, self.host, &self.prefixes);
         let total = Some(self.backup.manifest.total_bytes());
-        let mut progress = TransferProgressLine::new("compared").with_total(total);
+        let progress = progress::bytes("compared", total);
         let mut bytes = 0;
 
         for part in &self.backup.manifest.parts {
@@ -286,16 +285,13 @@ impl Restore<'_> {
             }
 
             if !listing.is_empty() {
-                progress.clear();
-                output::write(listing.as_bytes())?;
+                progress.suspend(|| output::write(listing.as_bytes()))?;
             }
             bytes += part.bytes;
-            progress.show(bytes);
+            progress.set_position(bytes);
         }
 
-        let differences = comparison.finish().await?;
-        progress.clear();
-        Ok(differences)
+        comparison.finish().await
     }
 
     /// Imports the parts in order, skipping those that an interrupted run already restored.

@@ -8,8 +8,7 @@ use serde_json::json;
 
 use super::directory::{ClusterBackup, Manifest, TOKENS_FILE};
 use crate::cli::CliError;
-use crate::cli::output::transfer::TransferProgressLine;
-use crate::cli::output::{self, Output};
+use crate::cli::output::{self, Output, progress};
 
 /// The damaged files in a backup, as pairs of file name and error.
 pub(super) struct DamagedFiles(Vec<(String, CliError)>);
@@ -18,8 +17,7 @@ impl DamagedFiles {
     /// Reads every file in the backup and checks it against the manifest.
     pub(super) fn scan(backup: &ClusterBackup) -> Self {
         let ClusterBackup { path, manifest } = backup;
-        let mut progress =
-            TransferProgressLine::new("checked").with_total(Some(manifest.total_bytes()));
+        let progress = progress::bytes("checked", Some(manifest.total_bytes()));
 
         let mut damaged = Vec::new();
         let mut bytes = 0_u64;
@@ -32,9 +30,9 @@ impl DamagedFiles {
                 Err(error) => damaged.push((stored.file.clone(), error)),
             }
             bytes = bytes.saturating_add(stored.bytes);
-            progress.show(bytes);
+            progress.set_position(bytes);
         }
-        progress.clear();
+        progress.finish_and_clear();
 
         // The manifest has no checksum of its own, but it must be consistent with the files.
         let has_unlisted_tokens =

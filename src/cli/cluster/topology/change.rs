@@ -18,7 +18,7 @@ use crate::cli::CliError;
 use crate::cli::arguments::{parse_duration_arg, with_wait_limit};
 use crate::cli::client::membership::check_cluster_id;
 use crate::cli::client::{Client, Host, HostArgs, block_on, fetch, with_timeout};
-use crate::cli::output::terminal::show_progress;
+use crate::cli::output::progress::StatusLine;
 use crate::cli::output::{self, Output, from_json};
 use crate::rest::cluster::ClusterBody;
 use crate::rest::topology::{ChangeBody, ChangeMemberBody};
@@ -86,9 +86,10 @@ pub(super) async fn wait_until_finished(
     let mut change = started.clone();
     let mut inferred = None;
     let mut failed_polls = 0;
+    let status_line = StatusLine::new();
 
     loop {
-        show_progress(&progress_line(&from_json(&change)?));
+        status_line.show(&progress_line(&from_json(&change)?));
         match nodes.fetch_change_from_any().await {
             Ok((Some(current), cluster)) if from_json::<ChangeBody>(&current)?.since == since => {
                 inferred = inferred
@@ -99,13 +100,9 @@ pub(super) async fn wait_until_finished(
             // This node is lagging behind, so it cannot tell us whether the change has finished.
             Ok((_, cluster)) if cluster.epoch <= since => failed_polls = 0,
             Ok((_, cluster)) => {
-                show_progress("");
                 return add_outcome(change, requested.or(inferred.as_ref()), &cluster);
             }
-            Err(error) if failed_polls >= FAILED_POLLS_MAX => {
-                show_progress("");
-                return Err(error);
-            }
+            Err(error) if failed_polls >= FAILED_POLLS_MAX => return Err(error),
             Err(_) => failed_polls += 1,
         }
 
