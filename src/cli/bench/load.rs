@@ -6,33 +6,22 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use a3_ports::Entropy as _;
-use bytes::{Buf as _, BytesMut};
-use hyper_rustls::MaybeHttpsStream;
-use hyper_util::rt::TokioIo;
+use hyper::header::HeaderValue;
 use parking_lot::Mutex;
 use rand::rngs::SmallRng;
 use rand::{RngCore as _, SeedableRng as _};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
-use tower::Service as _;
 
+use super::connection::{Connection, Response};
 use super::report::BenchTally;
-use super::requests::{RequestSpec, Template};
-use super::wire::{self, Etag, Response};
-use crate::cli::client::connector::Connector;
+use super::requests::{Operation, RequestSpec};
 use crate::system::SystemEntropy;
-
-/// A connection with or without TLS.
-type BenchStream = TokioIo<MaybeHttpsStream<TokioIo<TcpStream>>>;
 
 /// How long to wait before reopening a failed connection.
 const RECONNECT_DELAY: Duration = Duration::from_millis(50);
 /// How long to wait for outstanding responses at the end of a phase. Later ones count as errors.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The initial size of the read buffer, which fits a small response and grows for larger ones.
-const BUFFER_BYTES: usize = 16 * 1024;
 /// How many keys each connection owns with `--op cas`. The limit is low, so that the connection
 /// quickly learns all of their ETags.
 const CAS_KEYS_PER_CONNECTION_MAX: u64 = 16;
@@ -51,14 +40,6 @@ pub(super) enum Workload {
     Cas,
     /// Reads one key that all connections share, and then conditionally updates it.
     CasOnSharedKey,
-}
-
-#[derive(Clone, Copy, Debug)]
-enum BenchRequest {
-    Get,
-    Put,
-    /// A conditional put. `None` means that the key must have no value.
-    PutIf(Option<Etag>),
 }
 
 #[derive(Debug)]
@@ -107,14 +88,10 @@ struct BenchConnection {
     tally: Arc<Mutex<BenchTally>>,
     next_key: Arc<AtomicU64>,
     url: String,
-    stream: Option<BenchStream>,
-    buffer: BytesMut,
-    get_template: Template,
-    put_template: Template,
-    put_if_template: Template,
+    connection: Option<Connection>,
     connection_number: u64,
     /// The last known ETag of each key that this connection updates with `--op cas`.
-    etags: Vec<Option<Etag>>,
+    etags: Vec<Option<HeaderValue>>,
     rng: SmallRng,
     /// When the next request is due. Used only with `--rate`.
     next_due_at: Instant,
@@ -128,11 +105,10 @@ impl BenchConnection {
         number: usize,
     ) -> Self {
         let url = phase.urls.get(number % phase.urls.len().max(1)).cloned().unwrap_or_default();
-        let host = url.split_once("://").map_or(url.as_str(), |(_, host)| host);
 
         // Seed each run differently. Otherwise, repeated runs would hit the same keys and find them
         // all in a cache.
-        let mut rng = SmallRng::seed_from_u64(SystemEntropy::default().u64());
+        let rng = SmallRng::seed_from_u64(SystemEntropy::default().u64());
         let stagger = phase
             .request_interval
             .map(|interval| interval.mul_f64(number as f64 / phase.connection_count as f64));
@@ -140,9 +116,6 @@ impl BenchConnection {
             (phase.keys / phase.connection_count as u64).clamp(1, CAS_KEYS_PER_CONNECTION_MAX);
 
         Self {
-            get_template: Template::get(&phase.request_spec, host),
-            put_template: Template::put(&phase.request_spec, host, &mut rng),
-            put_if_template: Template::put_if(&phase.request_spec, host, &mut rng),
             connection_number: number as u64,
             etags: vec![None; key_count as usize],
             next_due_at: Instant::now() + stagger.unwrap_or_default(),
@@ -150,8 +123,7 @@ impl BenchConnection {
             tally,
             next_key,
             url,
-            stream: None,
-            buffer: BytesMut::with_capacity(BUFFER_BYTES),
+            connection: None,
             rng,
         }
     }
@@ -214,20 +186,21 @@ impl BenchConnection {
     /// only because the key's ETag was not known yet, which should not count as an error.
     async fn run_operation(&mut self, key: u64, workload: Workload) -> io::Result<Option<u16>> {
         match workload {
-            Workload::Get => Ok(Some(self.send(BenchRequest::Get, key).await?.status)),
+            Workload::Get => Ok(Some(self.send(Operation::Get, key).await?.status)),
             Workload::Cas => self.update_own_key(key as usize).await,
             Workload::CasOnSharedKey => self.update_shared_key(key).await.map(Some),
             Workload::Preload | Workload::Put | Workload::MixedPutGet => {
-                Ok(Some(self.send(BenchRequest::Put, key).await?.status))
+                Ok(Some(self.send(Operation::Put, key).await?.status))
             }
         }
     }
 
     /// Conditionally updates one of this connection's own keys.
     async fn update_own_key(&mut self, index: usize) -> io::Result<Option<u16>> {
-        let known_etag = self.etags[index];
+        let known_etag = self.etags[index].clone();
+        let is_etag_known = known_etag.is_some();
         let key = self.connection_number + index as u64 * self.phase.connection_count as u64;
-        let response = self.send(BenchRequest::PutIf(known_etag), key).await?;
+        let response = self.send(Operation::PutIf(known_etag), key).await?;
 
         let is_definite = matches!(response.status, 200 | 201 | 412);
         if is_definite {
@@ -235,43 +208,31 @@ impl BenchConnection {
         }
 
         // If the key existed before the run, the first conditional put fails and returns the ETag.
-        let only_learned_etag = known_etag.is_none() && response.status == 412;
+        let only_learned_etag = !is_etag_known && response.status == 412;
         Ok(if only_learned_etag { None } else { Some(response.status) })
     }
 
     /// Reads a key and updates it, unless another connection has changed it in the meantime.
     async fn update_shared_key(&mut self, key: u64) -> io::Result<u16> {
-        let read = self.send(BenchRequest::Get, key).await?;
+        let read = self.send(Operation::Get, key).await?;
         match read.status {
-            200 | 404 => Ok(self.send(BenchRequest::PutIf(read.etag), key).await?.status),
+            200 | 404 => Ok(self.send(Operation::PutIf(read.etag), key).await?.status),
             status => Ok(status),
         }
     }
 
-    async fn send(&mut self, operation: BenchRequest, key: u64) -> io::Result<Response> {
-        let mut stream = match self.stream.take() {
-            Some(stream) => stream,
-            None => {
-                self.buffer.clear();
-                connect(&self.url).await?
-            }
-        };
-
+    async fn send(&mut self, operation: Operation, key: u64) -> io::Result<Response> {
         let salt = self.rng.next_u64();
-        let request = match &operation {
-            BenchRequest::Get => self.get_template.fill_in_key(key, salt),
-            BenchRequest::Put => self.put_template.fill_in_key(key, salt),
-            BenchRequest::PutIf(etag) => {
-                self.put_if_template.fill_conditional(key, salt, etag.as_ref())
-            }
-        };
-        stream.write_all(request).await?;
+        let request = self.phase.request_spec.build(&self.url, operation, key, salt);
+        let request = request.map_err(io::Error::other)?;
 
-        let response = read_response(&mut stream, &mut self.buffer).await?;
-        if !response.closes_connection {
-            self.stream = Some(stream);
+        if let Some(connection) = &mut self.connection
+            && connection.is_ready().await
+        {
+            return connection.send(request).await;
         }
-        Ok(response)
+        let connection = Connection::open(&self.url).await?;
+        self.connection.insert(connection).send(request).await
     }
 
     /// Records a request's result and returns whether it succeeded. Backs off after an I/O error.
@@ -292,7 +253,7 @@ impl BenchConnection {
             }
             Ok(Some(status)) => status.to_string(),
             Err(error) => {
-                self.stream = None;
+                self.connection = None;
                 sleep(RECONNECT_DELAY).await;
                 error.kind().to_string()
             }
@@ -302,30 +263,5 @@ impl BenchConnection {
             self.tally.lock().record_error(error_kind);
         }
         false
-    }
-}
-
-async fn connect(url: &str) -> io::Result<BenchStream> {
-    let uri = url.parse().map_err(io::Error::other)?;
-    let result = Connector::new().call(uri).await;
-    result.map(TokioIo::new).map_err(|error| {
-        // Preserve the underlying `ErrorKind`, because the report groups errors by it.
-        let cause = error.source().and_then(|cause| cause.downcast_ref::<io::Error>());
-        io::Error::new(cause.map_or(io::ErrorKind::Other, io::Error::kind), error)
-    })
-}
-
-/// Reads until the buffer contains a complete response, and then consumes it.
-async fn read_response(stream: &mut BenchStream, buffer: &mut BytesMut) -> io::Result<Response> {
-    loop {
-        if let Some(response) = wire::parse(buffer).map_err(|_| io::ErrorKind::InvalidData)? {
-            buffer.advance(response.wire_length);
-            return Ok(response);
-        }
-
-        buffer.reserve(BUFFER_BYTES);
-        if stream.read_buf(buffer).await? == 0 {
-            return Err(io::ErrorKind::UnexpectedEof.into());
-        }
     }
 }

@@ -1,28 +1,32 @@
 //! `a3 bench`: a load generator that uses keep-alive HTTP/1.1. To compare stores, use the generator
-//! in `benches/stores/` instead; `--etcd` remains here only for backward compatibility.
+//! in `benches/stores/` instead.
 //!
 //! Unless `--rate` is given, the load is closed-loop: each connection sends its next request once
-//! it has a response. The generator shares the machine with the servers, so it is built to use
-//! little CPU, and its results are only comparable on the same machine.
+//! it has a response. The generator shares the CPU with the servers, so its results are only
+//! comparable on the same machine.
 
+mod connection;
 mod load;
 mod report;
 mod requests;
-mod wire;
 
 use std::time::Duration;
 
+use a3_ports::Entropy as _;
 use a3_types::Level;
 use a3_types::limits::VALUE_BYTES_CEILING;
 use a3_types::text::pluralize;
 use clap::builder::RangedU64ValueParser;
 use clap::{Args, ValueEnum};
+use rand::rngs::SmallRng;
+use rand::{RngCore as _, SeedableRng as _};
 use tokio::time::Instant;
 
 use super::CliError;
 use super::client::{Client, Host, credentials};
 use super::data::prefix::{DeletionCounts, PrefixDeletion};
 use super::output::{self, Output};
+use crate::system::SystemEntropy;
 use load::{Phase, Workload};
 use report::{BenchTally, Report};
 use requests::{RequestSpec, TargetApi};
@@ -255,10 +259,12 @@ impl Bench {
     ) -> Result<Phase, CliError> {
         let urls: Vec<String> =
             hosts.iter().map(|host| self.url(host)).collect::<Result<_, _>>()?;
-        let authorization_header = match urls.first() {
-            Some(url) if !self.etcd => authorization_line(url)?,
-            _ => String::new(),
+        let authorization = match urls.first() {
+            Some(url) if !self.etcd => credentials::authorization_header(url)?,
+            _ => None,
         };
+        let mut value = vec![0; self.value_bytes];
+        SmallRng::seed_from_u64(SystemEntropy::default().u64()).fill_bytes(&mut value);
 
         // Preloading runs at full speed and at the server's default consistency level.
         let is_preload = workload == Workload::Preload;
@@ -271,9 +277,9 @@ impl Bench {
             request_spec: RequestSpec {
                 api: if self.etcd { TargetApi::Etcd } else { TargetApi::A3 },
                 prefix: self.prefix.clone(),
-                value_bytes: self.value_bytes,
-                consistency: consistency.map(|level| level.to_string()),
-                authorization_header,
+                value,
+                consistency,
+                authorization,
             },
             urls,
             connection_count,
@@ -288,13 +294,6 @@ impl Bench {
     fn url(&self, host: &str) -> Result<String, CliError> {
         if self.etcd { Ok(format!("http://{host}")) } else { credentials::base_url(host) }
     }
-}
-
-/// Returns the `Authorization` header line for `url`, or an empty string if there is no token.
-fn authorization_line(url: &str) -> Result<String, CliError> {
-    let header = credentials::authorization_header(url)?;
-    let token = header.as_ref().and_then(|header| header.to_str().ok());
-    Ok(token.map(|token| format!("Authorization: {token}\r\n")).unwrap_or_default())
 }
 
 fn new_tally() -> Result<BenchTally, CliError> {
