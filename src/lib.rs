@@ -1,12 +1,14 @@
 //! a3.store: a distributed key-value store in one binary. This page is the map of its code.
 //!
 //! ```text
-//!   main, cli            the command line                                          this crate
-//!      |
-//!   server               starts all parts and connects them
-//!      |
+//!   THE STORE                                                | THE LAB
+//!                                                            |
+//!   main, cli            the command line -------------------|-- lab        a3 dev, a3 learn
+//!      |                                                     |    |
+//!   server               starts all parts and connects them  |   timeline   what happens to a key
+//!      |                                                     +-----------------------------------
 //!   +--+------+-------+
-//!   |        mesh    http     gRPC between nodes | REST for clients
+//!   |        mesh    http     gRPC between nodes | REST for clients                    this crate
 //! - | - - - - | - - - | - - - - - - - - - - - - - - - - - - - - - - - - - - - - - - - - - - - -
 //!   storage   |      node     SQLite | drivers: they send requests and wait        a crate each
 //!   +-----+---+-------+
@@ -18,10 +20,14 @@
 //! ```
 //!
 //! Each layer is a directory in `src/` and may use the layers below it. Only `server` connects
-//! `storage`, `mesh` and `node`. Four more modules support the layers: [`config`] defines the
-//! settings, [`rest`] defines the JSON documents that `http` writes and `cli` reads, [`system`]
-//! provides the real clock, randomness and tasks, and [`security`] manages the cluster's CA and
-//! certificates. The [`a3_timeline`] crate records and draws what happens to each key in `a3 dev`.
+//! `storage`, `mesh` and `node`. More modules support the layers: [`config`] defines the settings,
+//! [`rest`] defines the JSON documents that `http` writes and `cli` reads, [`system`] provides the
+//! real clock, randomness and tasks, [`security`] manages the cluster's CA and certificates, and
+//! `toolkit` has the REST client, output and errors that `cli` and `lab` share.
+//!
+//! The lab runs clusters, faults and lessons on one machine, and the [`a3_timeline`] crate records and
+//! draws what happens to each key there. **To learn how the store works, you can skip both.** The
+//! store's hooks for them, such as `server/faults.rs` and `http/dev.rs`, are active only in `a3 dev`.
 //!
 //! # Reading order
 //!
@@ -64,8 +70,10 @@
 pub mod cli;
 pub mod config;
 pub mod http;
+mod lab;
 pub mod mesh;
 pub mod rest;
 pub mod security;
 pub mod server;
 pub mod system;
+mod toolkit;

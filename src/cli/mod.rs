@@ -1,20 +1,14 @@
 //! The command-line interface, with one file per command. Commands use the REST API like any other
-//! client. Only `serve` runs a node in this process, while `dev` starts nodes as child processes.
+//! client. Only `serve` runs a node in this process, while `lab` starts nodes as child processes.
 //!
 //! Invariants:
 //! - Only the result of a command goes to stdout. Errors and progress go to stderr.
-//! - The exit code classifies the result: see [`CliError`].
+//! - The exit code classifies the result: see `toolkit/error.rs`.
 
-mod arguments;
 mod bench;
 mod ca;
-mod client;
 mod cluster;
 mod data;
-mod dev;
-mod dev_control;
-mod error;
-mod output;
 mod reference;
 mod serve;
 mod token;
@@ -23,8 +17,9 @@ use std::process::ExitCode;
 
 use clap::{ArgMatches, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
-pub use error::CliError;
-use output::OutputFormat;
+use crate::lab;
+use crate::toolkit::CliError;
+use crate::toolkit::output::{self, OutputFormat};
 use reference::{habits, help};
 
 /// Runs the command given on the command line, and reports any error.
@@ -64,7 +59,7 @@ fn is_json(matches: &ArgMatches) -> bool {
     // "format" is the field name in `Output`. Not every command has that option.
     let format = command.try_get_one::<OutputFormat>("format");
     format.is_ok_and(|format| format == Some(&OutputFormat::Json))
-        || matches!(command.try_get_one("format"), Ok(Some(dev::TimelineFormat::Json)))
+        || matches!(command.try_get_one("format"), Ok(Some(lab::TimelineFormat::Json)))
 }
 
 /// Run and query nodes of a3.store, a distributed key-value store.
@@ -77,8 +72,8 @@ pub struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    Dev(dev::Dev),
-    Learn(dev::learn::Learn),
+    Dev(lab::Dev),
+    Learn(lab::learn::Learn),
     Explain(reference::explain::Explain),
     Serve(serve::Serve),
     Ca(ca::Ca),

@@ -8,12 +8,12 @@ use hyper::Method;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use serde_json::json;
 
-use super::CliError;
-use super::arguments::{display_key, parse_duration_arg};
-use super::client::{Client, HostArgs, block_on, fetch};
-use super::output::{self, Output, format_time};
 use crate::rest::tokens::{NewTokenBody, RevocationBody, TokenBody, TokensBody};
 use crate::security::TokenSigner;
+use crate::toolkit::CliError;
+use crate::toolkit::arguments::{display_key, parse_duration_arg};
+use crate::toolkit::client::{Client, HostArgs, block_on, fetch};
+use crate::toolkit::output::{self, Output, format_time};
 
 /// Create, list and revoke access tokens.
 #[derive(Debug, Args)]

@@ -27,7 +27,9 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("http", &["rest", "security"]),
     ("config", &["mesh", "http"]),
     ("server", &["security", "system", "mesh", "http", "config"]),
-    ("cli", &["rest", "security", "system", "mesh", "http", "config", "server"]),
+    ("toolkit", &["rest", "security", "system", "mesh", "http", "config"]),
+    ("lab", &["rest", "system", "http", "config", "server", "toolkit"]),
+    ("cli", &["rest", "security", "system", "mesh", "http", "config", "server", "toolkit", "lab"]),
 ];
 
 /// The layers that do real I/O.
@@ -35,9 +37,9 @@ const ADAPTERS: &[&str] = &["mesh", "http"];
 
 /// Crates that only some modules of the root crate may use.
 const RESTRICTED_CRATES: &[(&str, &[&str])] = &[
-    ("a3_storage", &["config", "server", "cli"]),
-    ("a3_node", &["http", "config", "server", "cli"]),
-    ("a3_timeline", &["http", "server", "cli"]),
+    ("a3_storage", &["config", "server", "toolkit", "lab", "cli"]),
+    ("a3_node", &["http", "config", "server", "lab"]),
+    ("a3_timeline", &["http", "server", "lab", "cli"]),
     ("tonic", &["mesh"]),
     ("tonic_prost", &["mesh"]),
     ("prost", &["mesh"]),
@@ -50,8 +52,8 @@ const RESTRICTED_CRATES: &[(&str, &[&str])] = &[
     ("rcgen", &["security"]),
     ("webpki", &["security"]),
     ("pem", &["security"]),
-    ("hyper_rustls", &["cli"]),
-    ("clap", &["config", "cli", "main"]),
+    ("hyper_rustls", &["toolkit"]),
+    ("clap", &["config", "toolkit", "lab", "cli", "main"]),
     ("opentelemetry", &["server"]),
     ("opentelemetry_sdk", &["server"]),
     ("opentelemetry_otlp", &["server"]),

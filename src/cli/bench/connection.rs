@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 use tower::Service as _;
 
 use super::requests::Body;
-use crate::cli::client::connector::Connector;
+use crate::toolkit::client::connector::Connector;
 
 #[derive(Debug)]
 pub(super) struct Response {

@@ -22,11 +22,11 @@ use rand::rngs::SmallRng;
 use rand::{RngCore as _, SeedableRng as _};
 use tokio::time::Instant;
 
-use super::CliError;
-use super::client::{Client, Host, credentials};
-use super::data::prefix::{DeletionCounts, PrefixDeletion};
-use super::output::{self, Output};
+use crate::cli::data::prefix::{DeletionCounts, PrefixDeletion};
 use crate::system::SystemEntropy;
+use crate::toolkit::CliError;
+use crate::toolkit::client::{Client, Host, credentials};
+use crate::toolkit::output::{self, Output};
 use load::{Phase, Workload};
 use report::{BenchTally, Report};
 use requests::{RequestSpec, TargetApi};

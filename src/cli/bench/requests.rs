@@ -10,8 +10,8 @@ use hyper::http::request::Builder;
 use hyper::{Method, Request, http};
 use serde_json::json;
 
-use crate::cli::client::host::split_path;
-use crate::cli::client::key_path;
+use crate::toolkit::client::host::split_path;
+use crate::toolkit::client::key_path;
 
 pub(super) type Body = Full<Bytes>;
 

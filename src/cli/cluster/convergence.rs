@@ -2,13 +2,13 @@
 
 use clap::Args;
 
-use crate::cli::CliError;
-use crate::cli::arguments::display_key;
-use crate::cli::client::{Client, HostArgs, block_on, fetch};
-use crate::cli::output::{self, Output};
 use crate::rest::key_bytes;
 use crate::rest::repair::{ConvergenceBody, KeyBody, PairBody};
 use crate::rest::states::CopyStatus;
+use crate::toolkit::CliError;
+use crate::toolkit::arguments::display_key;
+use crate::toolkit::client::{Client, HostArgs, block_on, fetch};
+use crate::toolkit::output::{self, Output};
 
 /// Show whether the replicas are in sync.
 #[derive(Debug, Args)]

@@ -2,10 +2,10 @@
 
 use clap::Args;
 
-use crate::cli::CliError;
-use crate::cli::client::{Client, HostArgs, block_on, fetch};
-use crate::cli::output::{self, Output};
 use crate::rest::cluster::EventsBody;
+use crate::toolkit::CliError;
+use crate::toolkit::client::{Client, HostArgs, block_on, fetch};
+use crate::toolkit::output::{self, Output};
 
 /// Show recent cluster events.
 ///

@@ -7,12 +7,12 @@ use a3_types::{Degradation, NodeNum};
 use clap::Args;
 use tokio::time::{Instant, sleep};
 
-use crate::cli::CliError;
-use crate::cli::arguments::{NodeArg, parse_duration_arg};
-use crate::cli::client::{Client, Host, HostArgs, block_on, with_timeout};
-use crate::cli::output::{self, Output, from_json};
 use crate::rest::cluster::{HealthBody, OkToStopBody};
 use crate::rest::states::HealthStatus;
+use crate::toolkit::CliError;
+use crate::toolkit::arguments::{NodeArg, parse_duration_arg};
+use crate::toolkit::client::{Client, Host, HostArgs, block_on, with_timeout};
+use crate::toolkit::output::{self, Output, from_json};
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// A node that takes longer than this to respond fails the check.
@@ -106,17 +106,6 @@ fn render_ok_to_stop(OkToStopBody { node, slots_without_conditions }: &OkToStopB
             "{node} may stop. Conditional writes will then fail in {slots} two-replica slots"
         ),
     }
-}
-
-/// Checks whether a node is ready. If it responds but is not ready, the error says what it is
-/// waiting for.
-pub(in crate::cli) async fn check_ready(
-    client: &Client,
-    host: &Host,
-    timeout: Duration,
-) -> Result<(), CliError> {
-    let response = with_timeout(timeout, host, client.get(host, "/readyz?verbose")).await?;
-    response.error_for_status().map(|_| ())
 }
 
 /// Returns true if members are down and the cluster is run by `a3 dev`, in which case the cause is

@@ -8,10 +8,10 @@ use futures_util::future::join_all;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
-use crate::cli::CliError;
-use crate::cli::client::{Client, Host, HostArgs, block_on, fetch};
-use crate::cli::output::{self, Output};
 use crate::rest::cluster::{ClusterBody, HintsBody, HintsKeptBody, MemberBody};
+use crate::toolkit::CliError;
+use crate::toolkit::client::{Client, Host, HostArgs, block_on, fetch};
+use crate::toolkit::output::{self, Output};
 
 /// How long a member has to report its hints before its gossiped counts are shown instead.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(1);

@@ -9,9 +9,9 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use serde::Serialize;
 
-use crate::cli::CliError;
-use crate::cli::client::{Client, Host, RestResponse, with_timeout};
 use crate::rest::problem::ReadyBody;
+use crate::toolkit::CliError;
+use crate::toolkit::client::{Client, Host, RestResponse, with_timeout};
 
 /// The combined timeout for all requests to one node.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(3);

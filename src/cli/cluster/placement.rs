@@ -4,13 +4,13 @@ use a3_types::Version;
 use clap::Args;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 
-use crate::cli::CliError;
-use crate::cli::arguments::{KeyArg, key_parser};
-use crate::cli::client::{Client, HostArgs, block_on, fetch};
-use crate::cli::output::{self, Output};
 use crate::rest::NodeName;
 use crate::rest::cluster::PlacementBody;
 use crate::rest::records::CopyBody;
+use crate::toolkit::CliError;
+use crate::toolkit::arguments::{KeyArg, key_parser};
+use crate::toolkit::client::{Client, HostArgs, block_on, fetch};
+use crate::toolkit::output::{self, Output};
 
 /// Show a key's home replicas and fallbacks.
 ///

@@ -8,14 +8,14 @@ use clap::Args;
 use hyper::Method;
 use serde_json::{Value, json};
 
-use crate::cli::CliError;
-use crate::cli::arguments::{parse_duration_arg, with_wait_limit};
-use crate::cli::client::{Client, Host, HostArgs, RestResponse, block_on};
-use crate::cli::error::STATUS_ADVICE;
-use crate::cli::output::progress::StatusLine;
-use crate::cli::output::{self, Output, from_json};
 use crate::rest::repair::{OperationBody, RepairBody};
 use crate::rest::states::OperationStatus;
+use crate::toolkit::CliError;
+use crate::toolkit::arguments::{parse_duration_arg, with_wait_limit};
+use crate::toolkit::client::{Client, Host, HostArgs, RestResponse, block_on};
+use crate::toolkit::error::STATUS_ADVICE;
+use crate::toolkit::output::progress::StatusLine;
+use crate::toolkit::output::{self, Output, from_json};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 

@@ -6,11 +6,11 @@ use std::collections::BTreeMap;
 use a3_types::text::pluralize;
 use clap::Args;
 
-use crate::cli::CliError;
-use crate::cli::client::{Client, HostArgs, block_on, fetch};
-use crate::cli::output::{self, Output};
 use crate::rest::NodeName;
 use crate::rest::cluster::{RingBody, RingChangeBody, ShareBody, SlotBody};
+use crate::toolkit::CliError;
+use crate::toolkit::client::{Client, HostArgs, block_on, fetch};
+use crate::toolkit::output::{self, Output, describe_replication};
 
 /// Show which members store which slots.
 #[derive(Debug, Args)]
@@ -25,14 +25,6 @@ impl Ring {
     pub(in crate::cli) fn run(self) -> Result<(), CliError> {
         let ring = block_on(fetch(&Client::new(), &self.target.host, "/cluster/ring"))?;
         self.output.show(&ring, render)
-    }
-}
-
-/// Formats the effective replication factor, which cannot exceed the number of members.
-pub(in crate::cli) fn describe_replication(rf: u8, members: usize) -> String {
-    match usize::from(rf).min(members.max(1)) {
-        1 => "1 copy of each key".to_owned(),
-        count => format!("{count} copies of each key"),
     }
 }
 

@@ -11,16 +11,16 @@ use hyper::Method;
 use hyper::header::{HeaderMap, HeaderValue, IF_NONE_MATCH};
 use serde::Serialize;
 
-use crate::cli::CliError;
-use crate::cli::client::{
-    Client, Host, HostArgs, RestResponse, block_on, fetch, key_path, with_timeout,
-};
-use crate::cli::error::STATUS_ADVICE;
-use crate::cli::output::{self, Output, from_json};
 use crate::rest::NodeName;
 use crate::rest::cluster::ClusterBody;
 use crate::rest::records::ReceiptBody;
 use crate::system::SystemEntropy;
+use crate::toolkit::CliError;
+use crate::toolkit::client::{
+    Client, Host, HostArgs, RestResponse, block_on, fetch, key_path, with_timeout,
+};
+use crate::toolkit::error::STATUS_ADVICE;
+use crate::toolkit::output::{self, Output, from_json};
 
 /// How long to wait for a node at the address that it advertises.
 const ADDRESS_CHECK_TIMEOUT: Duration = Duration::from_secs(5);

@@ -9,10 +9,10 @@ use serde_json::json;
 
 use super::prefix::{DeletionCounts, PrefixDeletion, warn_about_wildcard};
 use super::write::WriteArgs;
-use crate::cli::CliError;
-use crate::cli::arguments::{KeyArg, display_key, key_parser};
-use crate::cli::client::{Client, block_on};
-use crate::cli::output::{self, Output, ask_yes_no};
+use crate::toolkit::CliError;
+use crate::toolkit::arguments::{KeyArg, display_key, key_parser};
+use crate::toolkit::client::{Client, block_on};
+use crate::toolkit::output::{self, Output, ask_yes_no};
 
 const EXAMPLES: &str = "Examples:
   a3 delete color

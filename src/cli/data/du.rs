@@ -13,11 +13,11 @@ use clap::builder::NonEmptyStringValueParser;
 use serde_json::{Value, json};
 
 use super::prefix::{fetch_page, warn_about_wildcard};
-use crate::cli::CliError;
-use crate::cli::arguments::{PrefixArgs, display_key};
-use crate::cli::client::{Client, HostArgs, ListingLevelArgs, block_on};
-use crate::cli::output::{self, Output, progress};
 use crate::rest::{encode_key, key_bytes};
+use crate::toolkit::CliError;
+use crate::toolkit::arguments::{PrefixArgs, display_key};
+use crate::toolkit::client::{Client, HostArgs, ListingLevelArgs, block_on};
+use crate::toolkit::output::{self, Output, progress};
 
 const EXAMPLES: &str = "Examples:
   a3 du

@@ -23,14 +23,14 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::lines::LineFormat;
-use crate::cli::CliError;
-use crate::cli::arguments::{KeyArg, key_parser};
-use crate::cli::client::{
+use crate::rest::records::{ErrorLine, ExportEndBody, ExportEndLine};
+use crate::toolkit::CliError;
+use crate::toolkit::arguments::{KeyArg, key_parser};
+use crate::toolkit::client::{
     Host, HostArgs, ListingLevelArgs, RESPONSE_TIMEOUT, block_on, download, next_frame_with_timeout,
 };
-use crate::cli::output::part_file::PartFile;
-use crate::cli::output::{self, Output, progress};
-use crate::rest::records::{ErrorLine, ExportEndBody, ExportEndLine};
+use crate::toolkit::output::part_file::PartFile;
+use crate::toolkit::output::{self, Output, progress};
 
 /// How much of each line is buffered, in case it turns out to be the final summary line.
 const LAST_LINE_BYTES_MAX: usize = 64 * 1024;

@@ -7,10 +7,10 @@ use clap::Args;
 use hyper::Method;
 
 use super::trace::TraceArgs;
-use crate::cli::CliError;
-use crate::cli::arguments::{KeyArg, key_parser};
-use crate::cli::client::{Client, KeyRequestArgs, RestResponse, block_on};
-use crate::cli::output::{self, Output};
+use crate::toolkit::CliError;
+use crate::toolkit::arguments::{KeyArg, key_parser};
+use crate::toolkit::client::{Client, KeyRequestArgs, RestResponse, block_on};
+use crate::toolkit::output::{self, Output};
 
 const EXAMPLES: &str = "Examples:
   a3 get color

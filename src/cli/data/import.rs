@@ -29,15 +29,15 @@ use tokio::io::AsyncReadExt as _;
 use tokio::time::{Instant, interval};
 
 use super::lines::LineFormat;
-use crate::cli::CliError;
-use crate::cli::arguments::{KeyArg, key_parser};
-use crate::cli::client::{
-    Host, HostArgs, RESPONSE_TIMEOUT, RequestBody, block_on, send_streaming, with_timeout,
-};
-use crate::cli::output::{self, Output, from_json, progress};
 use crate::rest::problem::{
     ImportBody, LABEL_COLUMN, LeftOutKeys, LinePreview, LineProblem, ProblemBody,
 };
+use crate::toolkit::CliError;
+use crate::toolkit::arguments::{KeyArg, key_parser};
+use crate::toolkit::client::{
+    Host, HostArgs, RESPONSE_TIMEOUT, RequestBody, block_on, send_streaming, with_timeout,
+};
+use crate::toolkit::output::{self, Output, from_json, progress};
 
 const READ_BUFFER_BYTES: usize = 64 * 1024;
 /// How long the upload may stall on an open connection before the command fails.

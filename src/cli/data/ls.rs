@@ -10,12 +10,14 @@ use clap::Args;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 
 use super::prefix::warn_about_wildcard;
-use crate::cli::CliError;
-use crate::cli::arguments::{KeyArg, PrefixArgs, display_key, key_parser};
-use crate::cli::client::{Client, HostArgs, ListingLevelArgs, block_on, fetch, timeout_parameter};
-use crate::cli::output::{self, Output};
 use crate::rest::key_bytes;
 use crate::rest::records::{ItemBody, PageBody};
+use crate::toolkit::CliError;
+use crate::toolkit::arguments::{KeyArg, PrefixArgs, display_key, key_parser};
+use crate::toolkit::client::{
+    Client, HostArgs, ListingLevelArgs, block_on, fetch, timeout_parameter,
+};
+use crate::toolkit::output::{self, Output};
 
 /// The default width of the version column. Versions from conditional writes can be wider.
 const VERSION_COLUMNS: usize = 20;

@@ -6,12 +6,12 @@ use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::cli::CliError;
-use crate::cli::client::{Client, Host, ListingLevelArgs, fetch, timeout_parameter};
-use crate::cli::output::{Output, from_json, progress};
 use crate::rest::problem::ProblemBody;
 use crate::rest::records::{ItemBody, PageBody};
 use crate::rest::{encode_key, key_bytes};
+use crate::toolkit::CliError;
+use crate::toolkit::client::{Client, Host, ListingLevelArgs, fetch, timeout_parameter};
+use crate::toolkit::output::{Output, from_json, progress};
 
 /// How many bytes of values one batch may delete. A node has to read a large value in order to free
 /// it, and must finish the whole batch within one timeout.

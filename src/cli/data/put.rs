@@ -7,8 +7,8 @@ use hyper::Method;
 use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderValue, IF_NONE_MATCH};
 
 use super::write::{WriteArgs, read_value, ttl_parser};
-use crate::cli::CliError;
-use crate::cli::arguments::{KeyArg, key_parser};
+use crate::toolkit::CliError;
+use crate::toolkit::arguments::{KeyArg, key_parser};
 
 const EXAMPLES: &str = "Examples:
   a3 put color blue

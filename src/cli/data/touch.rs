@@ -6,8 +6,8 @@ use hyper::Method;
 use hyper::header::HeaderMap;
 
 use super::write::{WriteArgs, ttl_parser};
-use crate::cli::CliError;
-use crate::cli::arguments::{KeyArg, key_parser};
+use crate::toolkit::CliError;
+use crate::toolkit::arguments::{KeyArg, key_parser};
 
 const EXAMPLES: &str = "Examples:
   a3 touch session/42 15m

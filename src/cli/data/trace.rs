@@ -10,9 +10,9 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use super::diagram::render_diagram;
-use crate::cli::CliError;
-use crate::cli::client::{Client, Host, RestResponse, block_on, fetch};
-use crate::cli::output::{self, from_json};
+use crate::toolkit::CliError;
+use crate::toolkit::client::{Client, Host, RestResponse, block_on, fetch};
+use crate::toolkit::output::{self, from_json};
 
 /// How long to wait for steps that happen after the response, such as a slow replica's reply.
 const COMPLETION_TIMEOUT: Duration = Duration::from_secs(10);

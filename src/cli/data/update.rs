@@ -8,9 +8,9 @@ use hyper::Method;
 use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderValue};
 
 use super::write::{WriteArgs, read_value, ttl_parser};
-use crate::cli::CliError;
-use crate::cli::arguments::{KeyArg, key_parser};
 use crate::rest::records::MERGE_PATCH_CONTENT_TYPE;
+use crate::toolkit::CliError;
+use crate::toolkit::arguments::{KeyArg, key_parser};
 
 const ADD_EXAMPLES: &str = "Examples:
   a3 add visits

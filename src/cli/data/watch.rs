@@ -14,13 +14,13 @@ use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use serde::Serialize;
 use tokio::time::{sleep, timeout};
 
-use crate::cli::CliError;
-use crate::cli::arguments::{PrefixArgs, display_key};
-use crate::cli::client::{Client, Host, HostArgs, block_on, download, fetch, with_timeout};
-use crate::cli::output::{self, Output};
 use crate::rest::cluster::ClusterBody;
 use crate::rest::key_bytes;
 use crate::rest::records::KeyChangeBody;
+use crate::toolkit::CliError;
+use crate::toolkit::arguments::{PrefixArgs, display_key};
+use crate::toolkit::client::{Client, Host, HostArgs, block_on, download, fetch, with_timeout};
+use crate::toolkit::output::{self, Output};
 
 /// A stream that is silent for this long is considered dead. Nodes send a cursor every 3 seconds.
 const STREAM_IDLE_TIMEOUT: Duration = Duration::from_secs(7);

@@ -13,12 +13,12 @@ use hyper::Method;
 use hyper::header::{HeaderMap, HeaderValue, IF_MATCH, IF_NONE_MATCH};
 
 use super::trace::TraceArgs;
-use crate::cli::CliError;
-use crate::cli::arguments::{KeyArg, parse_duration_arg};
-use crate::cli::client::{Client, IDEMPOTENCY_KEY, KeyRequestArgs, RestResponse, block_on};
-use crate::cli::output::{self, Output};
 use crate::rest::records::ReceiptBody;
 use crate::system::SystemEntropy;
+use crate::toolkit::CliError;
+use crate::toolkit::arguments::{KeyArg, parse_duration_arg};
+use crate::toolkit::client::{Client, IDEMPOTENCY_KEY, KeyRequestArgs, RestResponse, block_on};
+use crate::toolkit::output::{self, Output};
 
 /// The options shared by all write commands.
 #[derive(Debug, Args)]

@@ -3,11 +3,11 @@
 use clap::Args;
 use serde_json::{Value, json};
 
-use super::glossary::{self, GlossaryEntry, normalize};
-use super::markup::Screen;
-use crate::cli::CliError;
-use crate::cli::output::{self, Output};
 use crate::http::{ProblemKind, problem_kinds};
+use crate::toolkit::CliError;
+use crate::toolkit::glossary::{self, GlossaryEntry, find_problem, normalize};
+use crate::toolkit::output::markup::Screen;
+use crate::toolkit::output::{self, Output};
 
 /// Explain an error code or a term such as quorum.
 ///
@@ -51,11 +51,6 @@ impl Explain {
         let problems = problems.iter().map(|kind| render_problem(screen, kind));
         output::print_line(&entries.chain(problems).collect::<Vec<_>>().join("\n\n"))
     }
-}
-
-/// Looks up a problem code such as `watch-gone`, ignoring case and punctuation.
-pub(in crate::cli) fn find_problem(code: &str) -> Option<ProblemKind> {
-    problem_kinds().find(|kind| normalize(kind.name) == normalize(code))
 }
 
 fn unknown_term(word: &str) -> CliError {

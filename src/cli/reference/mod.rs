@@ -2,9 +2,7 @@
 
 pub(super) mod completions;
 pub(super) mod explain;
-pub(super) mod glossary;
 pub(super) mod habits;
 pub(super) mod help;
 pub(super) mod manual;
-pub(super) mod markup;
 pub(super) mod openapi;

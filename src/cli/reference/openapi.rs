@@ -2,7 +2,7 @@
 
 use clap::Args;
 
-use crate::cli::{CliError, output};
+use crate::toolkit::{CliError, output};
 
 /// Print the OpenAPI document that every node serves.
 #[derive(Debug, Args)]

@@ -4,9 +4,9 @@ use clap::Args;
 use serde_json::json;
 
 use super::settings::SettingFlags;
-use crate::cli::CliError;
-use crate::cli::output::{self, Output};
 use crate::config::{Config as NodeConfig, RawSetting, derived_value};
+use crate::toolkit::CliError;
+use crate::toolkit::output::{self, Output};
 
 /// Print every setting with its value and origin.
 ///

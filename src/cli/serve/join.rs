@@ -12,9 +12,9 @@ use a3_types::Identity;
 use clap::Args;
 
 use super::Serve;
-use crate::cli::CliError;
-use crate::cli::arguments::NodeArg;
 use crate::config::{Config, table};
+use crate::toolkit::CliError;
+use crate::toolkit::arguments::NodeArg;
 
 /// Run a node that joins an existing cluster.
 ///

@@ -14,11 +14,11 @@ use std::process::{Command, ExitCode};
 use clap::Args;
 use rustix::process::{Signal, getpid, kill_process};
 
-use super::{CliError, output};
-use crate::cli::dev_control::state::leave_marker_path;
 use crate::config::Config;
 use crate::server::{ServeError, ShutdownReason, logging};
 use crate::system;
+use crate::toolkit::dev_control::state::leave_marker_path;
+use crate::toolkit::{CliError, output};
 use parent::ParentPipe;
 use settings::SettingFlags;
 

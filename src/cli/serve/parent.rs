@@ -20,12 +20,12 @@ use serde_json::value::RawValue;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
 use tokio::net::unix::pipe;
 
-use crate::cli::CliError;
-use crate::cli::dev_control::request::ControlRequest;
-use crate::cli::dev_control::socket::{REPLY_BYTES_MAX, send_request};
-use crate::cli::dev_control::state::DevState;
 use crate::http::{DevPanel, DevPanelError};
 use crate::server::{DevHooks, InjectedFaults};
+use crate::toolkit::CliError;
+use crate::toolkit::dev_control::request::ControlRequest;
+use crate::toolkit::dev_control::socket::{REPLY_BYTES_MAX, send_request};
+use crate::toolkit::dev_control::state::DevState;
 
 pub(super) struct ParentPipe {
     lines: BufReader<pipe::Receiver>,

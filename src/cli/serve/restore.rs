@@ -10,12 +10,12 @@ use clap::Args;
 use serde_json::json;
 
 use super::settings::SettingFlags;
-use crate::cli::CliError;
-use crate::cli::client::{HostArgs, block_on};
 use crate::cli::cluster::backup::restore::RestoreArgs;
-use crate::cli::output::shell::quoted_path;
-use crate::cli::output::{self, Output};
 use crate::system::{SystemClock, SystemEntropy};
+use crate::toolkit::CliError;
+use crate::toolkit::client::{HostArgs, block_on};
+use crate::toolkit::output::shell::quoted_path;
+use crate::toolkit::output::{self, Output};
 
 /// Restore a cluster from a directory, or one node from a file.
 ///

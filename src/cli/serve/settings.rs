@@ -4,9 +4,9 @@ use std::path::PathBuf;
 
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches, value_parser};
 
-use crate::cli::CliError;
 use crate::config::table::{Setting, SettingKind, TABLE};
 use crate::config::{Config, ConfigSources, RawConfig, validate};
+use crate::toolkit::CliError;
 
 const CONFIG_FLAG: &str = "config";
 

@@ -19,11 +19,11 @@ use serde::{Deserialize, Deserializer, Serialize};
 use super::directory::ClusterBackup;
 use super::files::{Line, VerifiedFile};
 use super::with_retries;
-use crate::cli::CliError;
-use crate::cli::arguments::{KeyArg, display_key};
-use crate::cli::client::{Client, Host, fetch};
 use crate::rest::key_bytes;
 use crate::rest::problem::SomeKeys;
+use crate::toolkit::CliError;
+use crate::toolkit::arguments::{KeyArg, display_key};
+use crate::toolkit::client::{Client, Host, fetch};
 
 /// Two expiry times count as equal if they differ by at most this much. A restored value is written
 /// with its remaining TTL, so its expiry time shifts slightly.

@@ -22,14 +22,14 @@ use super::{
     FRAME_TIMEOUT, MISSING_SLOTS_TIMEOUT, RETRY_INTERVAL, identify_cluster, start_members_advice,
     with_retries,
 };
-use crate::cli::CliError;
-use crate::cli::client::{
-    Client, Host, credentials, download, fetch, next_frame_with_timeout, root_cause,
-};
-use crate::cli::output::part_file::{PartFile, write_error};
-use crate::cli::output::{self, Output};
 use crate::rest::records::{ErrorLine, ExportEndBody, ExportEndLine};
 use crate::system::SystemClock;
+use crate::toolkit::CliError;
+use crate::toolkit::client::{
+    Client, Host, credentials, download, fetch, next_frame_with_timeout, root_cause,
+};
+use crate::toolkit::output::part_file::{PartFile, write_error};
+use crate::toolkit::output::{self, Output};
 
 /// How long after an interruption a backup may still be resumed, in milliseconds. If it resumed any
 /// later, it would mix data from very different times.

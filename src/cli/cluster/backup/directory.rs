@@ -20,9 +20,9 @@ use a3_types::text::pluralize;
 use serde::{Deserialize, Serialize};
 
 use super::files::{NewFile, StoredFile, VerifiedFile};
-use crate::cli::CliError;
-use crate::cli::output::part_file::write_error;
 use crate::rest::date;
+use crate::toolkit::CliError;
+use crate::toolkit::output::part_file::write_error;
 
 const MANIFEST_FILE: &str = "manifest.json";
 pub(super) const TOKENS_FILE: &str = "tokens.json";

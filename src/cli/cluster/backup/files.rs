@@ -16,9 +16,9 @@ use ring::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
 
 use super::{safe_file_name, to_hex};
-use crate::cli::CliError;
-use crate::cli::client::RequestBody;
-use crate::cli::output::part_file::PartFile;
+use crate::toolkit::CliError;
+use crate::toolkit::client::RequestBody;
+use crate::toolkit::output::part_file::PartFile;
 
 const CHUNK_BYTES: usize = 256 * 1024;
 

@@ -28,14 +28,14 @@ use ring::digest::{Context, SHA256};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::cli::CliError;
-use crate::cli::client::{
+use crate::rest::cluster::{ClusterBody, HealthBody};
+use crate::toolkit::CliError;
+use crate::toolkit::client::{
     Client, Host, HostArgs, block_on, empty_body, fetch, next_frame_with_timeout, root_cause,
     send_streaming,
 };
-use crate::cli::output::part_file::PartFile;
-use crate::cli::output::{self, Output, progress};
-use crate::rest::cluster::{ClusterBody, HealthBody};
+use crate::toolkit::output::part_file::PartFile;
+use crate::toolkit::output::{self, Output, progress};
 
 /// How long a node may take to copy and verify its database before it starts to respond.
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(3600);

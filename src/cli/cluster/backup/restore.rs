@@ -27,17 +27,17 @@ use super::verify::DamagedFiles;
 use super::{
     MISSING_SLOTS_TIMEOUT, RETRY_INTERVAL, identify_cluster, start_members_advice, with_retries,
 };
-use crate::cli::CliError;
-use crate::cli::arguments::{KeyArg, display_key, key_parser};
-use crate::cli::client::{
-    Client, Host, RequestBody, credentials, fetch, root_cause, send_streaming,
-};
-use crate::cli::output::{self, Output, ask_yes_no, progress};
 use crate::rest::cluster::HealthBody;
 use crate::rest::problem::{ImportBody, ProblemBody};
 use crate::rest::tokens::{TOKENS_PER_RESTORE_MAX, TokensBody};
 use crate::security::ClusterCa;
 use crate::system::SystemClock;
+use crate::toolkit::CliError;
+use crate::toolkit::arguments::{KeyArg, display_key, key_parser};
+use crate::toolkit::client::{
+    Client, Host, RequestBody, credentials, fetch, root_cause, send_streaming,
+};
+use crate::toolkit::output::{self, Output, ask_yes_no, progress};
 
 /// How long the import of a single part may take.
 const PART_TIMEOUT: Duration = Duration::from_secs(15 * 60);

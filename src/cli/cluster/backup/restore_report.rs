@@ -6,9 +6,9 @@ use serde::Serialize;
 use super::compare::Differences;
 use super::directory::ClusterBackup;
 use super::files::StoredFile;
-use crate::cli::CliError;
-use crate::cli::output;
 use crate::rest::problem::{ImportBody, LeftOutKeys};
+use crate::toolkit::CliError;
+use crate::toolkit::output;
 
 /// The results of a restore. `--output json` serializes this struct directly.
 #[derive(Debug, Default, Serialize)]

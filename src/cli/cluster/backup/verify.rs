@@ -7,8 +7,8 @@ use a3_types::text::pluralize;
 use serde_json::json;
 
 use super::directory::{ClusterBackup, Manifest, TOKENS_FILE};
-use crate::cli::CliError;
-use crate::cli::output::{self, Output, progress};
+use crate::toolkit::CliError;
+use crate::toolkit::output::{self, Output, progress};
 
 /// The damaged files in a backup, as pairs of file name and error.
 pub(super) struct DamagedFiles(Vec<(String, CliError)>);

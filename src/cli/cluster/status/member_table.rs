@@ -3,9 +3,9 @@
 use a3_types::units::human_bytes;
 
 use crate::cli::cluster::node_report::NodeReport;
-use crate::cli::output;
 use crate::rest::cluster::MemberBody;
 use crate::rest::states::{GossipState, OwnState};
+use crate::toolkit::output;
 
 /// The default columns, which fit on any terminal.
 const NARROW_HEADER: &[&str] = &["NODE", "STATE", "KEYS", "SIZE", "REST"];

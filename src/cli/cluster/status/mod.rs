@@ -17,16 +17,16 @@ use futures_util::future::join_all;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::health::{check_ready, is_dev_fault, summary};
+use super::health::{is_dev_fault, summary};
 use super::node_report::{self, BEHIND_PROXY_REASON, NodeReport};
-use super::{ring, topology, zones};
-use crate::cli::CliError;
-use crate::cli::client::{Client, Host, HostArgs, block_on, fetch, with_timeout};
-use crate::cli::output::{self, Output};
+use super::{topology, zones};
 use crate::rest::cluster::{ClusterBody, HealthBody, MemberBody, TombstonesBody};
 use crate::rest::repair::{ConvergenceBody, OperationsBody};
 use crate::rest::states::{CopyStatus, GossipState, HealthStatus, OperationStatus, OwnState};
 use crate::rest::topology::ChangeBody;
+use crate::toolkit::CliError;
+use crate::toolkit::client::{Client, Host, HostArgs, block_on, check_ready, fetch, with_timeout};
+use crate::toolkit::output::{self, Output};
 
 /// The timeout for each request. The node may have to query its peers to report on replica
 /// convergence and tombstones. If that times out, the status is printed without that information.
@@ -382,7 +382,7 @@ fn member_failure(member: &MemberBody, node: &NodeReport, cluster: &ClusterBody)
 fn cluster_line(cluster: &ClusterBody, is_wide: bool) -> String {
     let ClusterBody { node, cluster_id, epoch, rf, features, members, .. } = cluster;
     let members_with_slots = members.iter().filter(|member| member.slots > 0).count();
-    let copies = ring::describe_replication(*rf, members_with_slots);
+    let copies = output::describe_replication(*rf, members_with_slots);
     let members = pluralize(members.len(), "member");
 
     let mut line = format!("epoch {epoch}, {members}, {copies}, as seen by {node}");

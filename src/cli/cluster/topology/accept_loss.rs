@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 
 use serde_json::json;
 
-use crate::cli::CliError;
-use crate::cli::output::{self, Output};
+use crate::toolkit::CliError;
+use crate::toolkit::output::{self, Output};
 
 /// Records the consent in each data directory that needs it. Changes nothing unless all of them
 /// have a database to continue with.

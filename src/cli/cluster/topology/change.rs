@@ -14,14 +14,14 @@ use hyper::header::HeaderMap;
 use serde_json::{Value, json};
 
 use super::request::RequestedChange;
-use crate::cli::CliError;
-use crate::cli::arguments::{parse_duration_arg, with_wait_limit};
-use crate::cli::client::membership::check_cluster_id;
-use crate::cli::client::{Client, Host, HostArgs, block_on, fetch, with_timeout};
-use crate::cli::output::progress::StatusLine;
-use crate::cli::output::{self, Output, from_json};
 use crate::rest::cluster::ClusterBody;
 use crate::rest::topology::{ChangeBody, ChangeMemberBody};
+use crate::toolkit::CliError;
+use crate::toolkit::arguments::{parse_duration_arg, with_wait_limit};
+use crate::toolkit::client::membership::check_cluster_id;
+use crate::toolkit::client::{Client, Host, HostArgs, block_on, fetch, with_timeout};
+use crate::toolkit::output::progress::StatusLine;
+use crate::toolkit::output::{self, Output, from_json};
 
 const CHANGE_PATH: &str = "/cluster/change";
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

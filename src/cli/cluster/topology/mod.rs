@@ -17,11 +17,11 @@ use std::time::Duration;
 use a3_types::limits::{REPLICATION_FACTOR_MAX, WEIGHT_MAX};
 use clap::Args;
 
-use crate::cli::CliError;
-use crate::cli::arguments::{NodeArg, parse_duration_arg, with_wait_limit};
-use crate::cli::client::{Client, HostArgs, block_on};
-use crate::cli::output::{self, Output, ask_yes_no, from_json};
 use crate::rest::topology::PlanBody;
+use crate::toolkit::CliError;
+use crate::toolkit::arguments::{NodeArg, parse_duration_arg, with_wait_limit};
+use crate::toolkit::client::{Client, HostArgs, block_on};
+use crate::toolkit::output::{self, Output, ask_yes_no, from_json};
 pub(in crate::cli) use change::{Change, summary};
 pub(in crate::cli) use plan::Plan;
 pub(in crate::cli) use recover::Recover;

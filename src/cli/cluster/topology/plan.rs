@@ -6,11 +6,11 @@ use a3_types::units::human_bytes;
 use clap::{Args, Subcommand};
 
 use super::request::RequestedChange;
-use crate::cli::CliError;
-use crate::cli::arguments::NodeArg;
-use crate::cli::client::{Client, HostArgs, block_on};
-use crate::cli::output::{self, Output};
 use crate::rest::topology::{PlanBody, PlanMemberBody};
+use crate::toolkit::CliError;
+use crate::toolkit::arguments::NodeArg;
+use crate::toolkit::client::{Client, HostArgs, block_on};
+use crate::toolkit::output::{self, Output};
 
 /// Show what a topology change would move.
 ///

@@ -13,11 +13,11 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use super::accept_loss;
-use crate::cli::CliError;
-use crate::cli::client::{Client, Host, HostArgs, block_on};
-use crate::cli::output::{self, Output, ask_yes_no, from_json};
 use crate::rest::states::FoundState;
 use crate::rest::topology::{RecoveredBody, RecoveryBody, RecoveryMemberBody};
+use crate::toolkit::CliError;
+use crate::toolkit::client::{Client, Host, HostArgs, block_on};
+use crate::toolkit::output::{self, Output, ask_yes_no, from_json};
 
 const RECOVERY_PATH: &str = "/cluster/recovery";
 /// How long to wait for every member's state to become known. An unresponsive member is considered

@@ -5,12 +5,12 @@ use a3_types::NodeNum;
 use hyper::Method;
 use serde_json::{Value, json};
 
-use crate::cli::CliError;
-use crate::cli::arguments::NodeArg;
-use crate::cli::client::{Client, Host};
 use crate::rest::NodeName;
 use crate::rest::cluster::{ClusterBody, MemberBody};
 use crate::rest::topology::ChangeBody;
+use crate::toolkit::CliError;
+use crate::toolkit::arguments::NodeArg;
+use crate::toolkit::client::{Client, Host};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum RequestedChange {

@@ -10,11 +10,11 @@ use tokio::time::{Instant, sleep};
 
 use super::request::RequestedChange;
 use super::{StartChangeArgs, change};
-use crate::cli::CliError;
-use crate::cli::arguments::NodeArg;
-use crate::cli::client::{Client, fetch};
-use crate::cli::output::{self, ask_yes_no};
 use crate::rest::cluster::ClusterBody;
+use crate::toolkit::CliError;
+use crate::toolkit::arguments::NodeArg;
+use crate::toolkit::client::{Client, fetch};
+use crate::toolkit::output::{self, ask_yes_no};
 
 /// How long to keep retrying after a failure. Failures are expected, because the node that we are
 /// talking to may be the one that just left.
