@@ -1,16 +1,16 @@
 //! a3.store: a distributed key-value store in one binary. This page is the map of its code.
 //!
 //! ```text
-//!   THE STORE                                                | THE LAB
-//!                                                            |
-//!   main, cli            the command line -------------------|-- lab        a3 dev, a3 learn
-//!      |                                                     |    |
-//!   server               starts all parts and connects them  |   timeline   what happens to a key
-//!      |                                                     +-----------------------------------
-//!   +--+------+-------+
-//!   |        mesh    http     gRPC between nodes | REST for clients                    this crate
-//! - | - - - - | - - - | - - - - - - - - - - - - - - - - - - - - - - - - - - - - - - - - - - - -
-//!   storage   |      node     SQLite | drivers: they send requests and wait        a crate each
+//!   THE STORE                                                         THE LAB
+//!
+//!   main, cli            the command line --------------------------- lab        a3 dev, a3 learn
+//!      |                                                               |
+//!   server               starts all parts and connects them            |
+//!      |                                                               |
+//!   +--+------+-------+                                                |
+//!   |        mesh    http     gRPC between nodes | REST for clients    |               this crate
+//! - | - - - - | - - - | - - - - - - - - - - - - - - - - - - - - - - - -|- - - - - - - - - - - - -
+//!   storage   |      node     SQLite | drivers: they send and wait    timeline       a crate each
 //!   +-----+---+-------+
 //!       ports                 interfaces between a node and disk, peers, clock and tasks
 //!         |

@@ -10,8 +10,6 @@ use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
 
-/// Users refer to this target in `LOG_FILTER`, so it must not change with the module path.
-const LOG_TARGET: &str = "a3::cli::serve::log_queue";
 /// New lines are dropped once this many bytes are queued.
 const BACKLOG_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// How long an exiting process waits for the remaining lines to be written.
@@ -63,7 +61,6 @@ impl LogQueue {
                 self.dropped_lines.fetch_add(failures, Ordering::Relaxed) + failures;
             if failures == 0 && dropped_lines > reported_lines {
                 tracing::warn!(
-                    target: LOG_TARGET,
                     lines = dropped_lines - reported_lines,
                     "log lines were dropped because stderr was blocked or not writable"
                 );

@@ -108,7 +108,7 @@ def test_member_down(release: Release, absent_name: str) -> None:
 
         counter = next(key for key in map(str, range(100)) if absent.name not in home_replicas(running[0], key))
         update = running[0].ask("PATCH", f"/kv/{counter}?add=1")
-        check(update.ok or update.json()["code"] == "not-upgraded", f"an update works or waits for the upgrade: {update}")
+        check(update.ok, f"an update works: {update}")
 
         absent.start()
         cluster.wait_ready()

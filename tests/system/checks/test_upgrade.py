@@ -9,6 +9,7 @@ import os
 import pathlib
 import re
 import shutil
+import subprocess
 import time
 from typing import Any
 
@@ -268,6 +269,32 @@ def test_back_at_once(release: Release) -> None:
                 type_at(node, release, block)
         check(runs(first, release), "the released binary is running")
         check({key: (first.get(key).body, first.get(key).version) for key in stored} == stored, "all keys keep their values and versions")
+
+
+def test_outdated(release: Release) -> None:
+    """A new node exchanges no data with outdated members, and names the upgrade step. Once that is taken, nothing is missing."""
+    with Cluster(rf=3, executable=release.program, REQUEST_TIMEOUT="5s", FEATURE_LEVEL_MAX="0") as cluster:
+        upgraded, *outdated = cluster.nodes
+        assert upgraded.put("before", "1", consistency="all").ok
+        del upgraded.settings["FEATURE_LEVEL_MAX"]
+        upgraded.executable = program()
+        cluster.restart(upgraded, settle=False)
+
+        step = "remove FEATURE_LEVEL_MAX=0"
+        check(upgraded.put("refused", "1").outcome == "not_applied", "the new node's first write does not reach the others")
+        check(step in pathlib.Path(upgraded.log).read_text(), "its log names the upgrade step")
+        status = [program(), "status", "--host", upgraded.url]
+        wait_until("a3 status names it", lambda: step in subprocess.run(status, capture_output=True, text=True, check=False).stderr, 10)
+        wait_until("the others are told", lambda: step in outdated[0].put("all", "1", consistency="all").body.decode(), 10)
+        check(outdated[0].put("meanwhile", "1").ok, "the outdated majority still serves")
+
+        for node in outdated:
+            del node.settings["FEATURE_LEVEL_MAX"]
+            cluster.restart(node, settle=False)
+        cluster.settle()
+        wait_until("all copies are equal", lambda: in_step(upgraded, deep="true"), 30, every=0.5)
+        found = {key: upgraded.get(key, consistency="all").status for key in ("before", "refused", "meanwhile")}
+        check(found == {"before": 200, "refused": 404, "meanwhile": 200}, "the cut has ended, and no acknowledged write is lost")
 
 
 def hand_off(cluster: Cluster, node: Node, executable: str) -> None:
