@@ -5,15 +5,14 @@
 //! [`line`] turns each line back into a record.
 //!
 //! Imports also accept files from other tools. [`recognition`] detects the format, [`encoding`]
-//! converts the text to UTF-8, [`json_record`] parses Consul and etcd records, and [`key_columns`]
+//! converts the text to UTF-8, [`json`] parses Consul and etcd records, and [`key_columns`]
 //! turns the rows of an arbitrary table into records.
 
 mod csv;
 mod encoding;
 mod export;
 mod import;
-mod json_record;
-mod json_values;
+mod json;
 mod key_columns;
 mod line;
 mod long_line;

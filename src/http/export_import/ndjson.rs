@@ -4,7 +4,7 @@
 use a3_types::limits::HUGE_VALUE_BYTES_MIN;
 use bytes::{Buf, Bytes, BytesMut};
 
-use super::json_record::parse_line;
+use super::json::record::parse_line;
 use super::key_columns::KeyColumns;
 use super::line::{LineError, NumberedLine};
 use crate::http::problem::Code;

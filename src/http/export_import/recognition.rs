@@ -7,7 +7,7 @@ use serde_json::Deserializer;
 
 use super::csv::{CsvLayout, CsvRowReader, HEADER_BYTES_MAX, bad_header};
 use super::encoding::TextDecoder;
-use super::json_values::JsonRecordReader;
+use super::json::JsonRecordReader;
 use super::key_columns::{KeyColumns, ROW_BYTES_MAX, SeenKeys};
 use super::line::{DETECTION_BYTES_MAX, NumberedLine};
 use super::ndjson::NdjsonLineReader;

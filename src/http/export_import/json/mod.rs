@@ -5,7 +5,10 @@
 
 use bytes::Bytes;
 
-use super::json_record::parse_record;
+pub(super) mod record;
+
+use record::parse_record;
+
 use super::key_columns::KeyColumns;
 use super::line::{LineError, NumberedLine};
 use super::ndjson::line_too_long_error;

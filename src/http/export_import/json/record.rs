@@ -3,7 +3,7 @@
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-use super::line::{LineError, LineFields};
+use crate::http::export_import::line::{LineError, LineFields};
 use crate::http::request::parameter::BASE64;
 
 /// The error for an object that has unknown fields and no key.
@@ -61,7 +61,7 @@ pub(super) fn parse_record(text: &[u8]) -> Result<LineFields, LineError> {
 ///
 /// # Errors
 /// Fails if the line is not a valid record.
-pub(super) fn parse_line(text: &[u8]) -> Result<LineFields, LineError> {
+pub(in crate::http::export_import) fn parse_line(text: &[u8]) -> Result<LineFields, LineError> {
     if !is_object(text) {
         return Err(LineError::invalid("the line is not a JSON object"));
     }
