@@ -11,7 +11,7 @@ pub const A3_MAJORITY: &str = "a3-majority";
 /// In a request, lists the clusters that may serve it. In a response, names the node's cluster.
 pub const A3_CLUSTER: &str = "a3-cluster";
 
-/// The words with which an import's `read_as` reports that row labels may have been left out.
+/// The words with which an import's `read_as` reports what became of row labels.
 pub(crate) const LABEL_COLUMN: &str = "the unnamed first column";
 
 documents! {

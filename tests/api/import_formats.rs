@@ -81,6 +81,19 @@ async fn json_values_are_stored_as_their_text() {
 }
 
 #[tokio::test]
+async fn object_within_a_value_is_not_a_record() {
+    let cluster = Cluster::single().await;
+    let node = cluster.at(1);
+    let value = "[\n  {\"key\": \"a\", \"value\": \"1\"}\n]";
+
+    let result = imported(&node, "", format!("{{\"key\": \"menu\", \"value\": {value}}}\n")).await;
+
+    assert_eq!(counts(&result), [1, 1, 0, 0, 0, 0], "{result}");
+    assert_eq!(node.get("/kv/menu").await.body, value);
+    assert_eq!(node.get("/kv/a").await.status, 404);
+}
+
+#[tokio::test]
 async fn import_fails_if_no_line_is_valid() {
     let cluster = Cluster::single().await;
     let node = cluster.at(1);

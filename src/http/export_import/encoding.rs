@@ -1,95 +1,59 @@
 //! Converts an import's body to UTF-8 as it arrives, because Excel and PowerShell write UTF-16.
 
 use bytes::Bytes;
+use encoding_rs::{Decoder, DecoderResult, Encoding, UTF_8};
 
-use crate::http::problem::{Code, Problem};
+use super::fields::FileError;
 
-/// The number of bytes needed to detect the encoding.
-const ENCODING_DETECTION_BYTES: usize = 4;
-
-#[derive(Clone, Copy, Debug)]
-enum TextEncoding {
-    /// Assumed for anything that is not UTF-16. The bytes are not validated here, so that invalid
-    /// UTF-8 fails only the line that contains it, rather than the whole import.
-    Utf8,
-    Utf16(fn([u8; 2]) -> u16),
-}
-
-impl TextEncoding {
-    /// Returns the encoding and the length of the byte order mark. Every supported format starts
-    /// with ASCII, so UTF-16 without a mark can be recognized by its zero bytes.
-    fn detect(start: &[u8]) -> (Self, usize) {
-        match start {
-            [0xef, 0xbb, 0xbf, ..] => (TextEncoding::Utf8, 3),
-            [0xff, 0xfe, ..] => (TextEncoding::Utf16(u16::from_le_bytes), 2),
-            [0xfe, 0xff, ..] => (TextEncoding::Utf16(u16::from_be_bytes), 2),
-            [1..=255, 0, 1..=255, 0, ..] => (TextEncoding::Utf16(u16::from_le_bytes), 0),
-            [0, 1..=255, 0, 1..=255, ..] => (TextEncoding::Utf16(u16::from_be_bytes), 0),
-            _ => (TextEncoding::Utf8, 0),
-        }
-    }
-}
+const INVALID_UTF16: &str = "the body looks like UTF-16, but is not valid UTF-16; save it as UTF-8";
+const UNMARKED_UTF16: &str =
+    "the body looks like UTF-16 without a byte order mark; save it with one, or as UTF-8";
 
 /// Decodes a body one chunk at a time.
-#[derive(Debug, Default)]
-pub(super) struct TextDecoder {
-    encoding: Option<TextEncoding>,
-    /// Bytes that cannot be decoded yet: either the very start of the body or a partial character.
-    pending_bytes: Vec<u8>,
+pub(super) enum TextDecoder {
+    /// The first bytes, while they are too few to tell the encoding.
+    Unknown(Vec<u8>),
+    /// Not validated here, so that invalid UTF-8 fails only the line that contains it.
+    Utf8,
+    Utf16(Decoder),
 }
 
 impl TextDecoder {
     /// Converts the next chunk to UTF-8. `at_eof` must be set for the last one.
-    ///
-    /// # Errors
-    /// Fails if the body starts out as UTF-16 but turns out to be invalid.
-    pub(super) fn decode(&mut self, chunk: Bytes, at_eof: bool) -> Result<Bytes, Problem> {
-        match self.encoding {
-            Some(TextEncoding::Utf8) => Ok(chunk),
-            Some(TextEncoding::Utf16(convert_unit)) => {
-                self.decode_utf16(&chunk, convert_unit, at_eof)
-            }
-            None => {
-                self.pending_bytes.extend_from_slice(&chunk);
-                if self.pending_bytes.len() < ENCODING_DETECTION_BYTES && !at_eof {
-                    return Ok(Bytes::new());
+    pub(super) fn decode(&mut self, chunk: Bytes, at_eof: bool) -> Result<Bytes, FileError> {
+        match self {
+            Self::Utf8 => Ok(chunk),
+            Self::Utf16(decoder) => {
+                let capacity = decoder.max_utf8_buffer_length_without_replacement(chunk.len());
+                let mut text = String::with_capacity(capacity.unwrap_or_default());
+                match decoder.decode_to_string_without_replacement(&chunk, &mut text, at_eof) {
+                    (DecoderResult::InputEmpty, _) => Ok(text.into()),
+                    _ => Err(FileError::Unsupported(INVALID_UTF16)),
                 }
+            }
+            Self::Unknown(start) => {
+                start.extend_from_slice(&chunk);
+                let (encoding, mark_bytes) = match start[..] {
+                    [1..=255, 0, 1..=255, 0, ..] | [0, 1..=255, 0, 1..=255, ..] => {
+                        return Err(FileError::Unsupported(UNMARKED_UTF16));
+                    }
+                    _ if start.len() < 4 && !at_eof => return Ok(Bytes::new()),
+                    _ => Encoding::for_bom(start).unwrap_or((UTF_8, 0)),
+                };
 
-                let (encoding, mark) = TextEncoding::detect(&self.pending_bytes);
-                self.encoding = Some(encoding);
-                let start = Bytes::from(std::mem::take(&mut self.pending_bytes));
-                self.decode(start.slice(mark..), at_eof)
+                let text = start.split_off(mark_bytes);
+                *self = if encoding == UTF_8 {
+                    Self::Utf8
+                } else {
+                    Self::Utf16(encoding.new_decoder_without_bom_handling())
+                };
+                self.decode(text.into(), at_eof)
             }
         }
     }
 
-    pub(super) fn is_utf16(&self) -> bool {
-        matches!(self.encoding, Some(TextEncoding::Utf16(_)))
-    }
-
-    fn decode_utf16(
-        &mut self,
-        chunk: &[u8],
-        convert_unit: fn([u8; 2]) -> u16,
-        at_eof: bool,
-    ) -> Result<Bytes, Problem> {
-        self.pending_bytes.extend_from_slice(chunk);
-        let pairs = self.pending_bytes.chunks_exact(2);
-        let mut units: Vec<u16> = pairs.map(|pair| convert_unit([pair[0], pair[1]])).collect();
-
-        // Hold back a trailing high surrogate, whose other half is in the next chunk.
-        units.pop_if(|last| !at_eof && (0xd800..0xdc00).contains(last));
-        self.pending_bytes.drain(..2 * units.len());
-
-        let text: Result<String, _> = char::decode_utf16(units).collect();
-        match text {
-            Ok(text) if !at_eof || self.pending_bytes.is_empty() => Ok(text.into()),
-            _ => {
-                let detail =
-                    "the body looks like UTF-16, but is not valid UTF-16; save it as UTF-8";
-                Err(Problem::new(Code::BadRequest, detail))
-            }
-        }
+    pub(super) fn name(&self) -> &'static str {
+        if matches!(self, Self::Utf16(_)) { "UTF-16" } else { "UTF-8" }
     }
 }
 
@@ -97,13 +61,13 @@ impl TextDecoder {
 mod tests {
     use super::*;
 
-    fn decode_in_chunks(body: &[u8], chunk: usize) -> Result<String, Code> {
-        let mut decoder = TextDecoder::default();
+    fn decode_in_chunks(body: &[u8], chunk: usize) -> Result<String, FileError> {
+        let mut decoder = TextDecoder::Unknown(Vec::new());
         let mut text = Vec::new();
 
         let chunks = body.chunks(chunk).map(|chunk| (Bytes::copy_from_slice(chunk), false));
         for (chunk, at_eof) in chunks.chain([(Bytes::new(), true)]) {
-            text.extend(decoder.decode(chunk, at_eof).map_err(|problem| problem.code())?);
+            text.extend(decoder.decode(chunk, at_eof)?);
         }
         Ok(String::from_utf8(text).unwrap())
     }
@@ -119,8 +83,6 @@ mod tests {
             [b"\xef\xbb\xbf", text.as_bytes()].concat(),
             with(b"\xff\xfe", u16::to_le_bytes),
             with(b"\xfe\xff", u16::to_be_bytes),
-            with(b"", u16::to_le_bytes),
-            with(b"", u16::to_be_bytes),
         ];
 
         for (body, chunk) in bodies.iter().flat_map(|body| [1, 2, 3, 7, 1000].map(|n| (body, n))) {
@@ -136,9 +98,16 @@ mod tests {
 
     #[test]
     fn invalid_utf16_is_rejected() {
-        for bad in [&b"\xff\xfea\0b"[..], b"\xff\xfe\0\xd8a\0", b"\xff\xfea\0\0\xd8"] {
+        for (bad, reason) in [
+            (&b"\xff\xfea\0b"[..], INVALID_UTF16),
+            (b"\xff\xfe\0\xd8a\0", INVALID_UTF16),
+            (b"\xff\xfea\0\0\xd8", INVALID_UTF16),
+            (b"k\0e\0y\0", UNMARKED_UTF16),
+            (b"\0{\0}", UNMARKED_UTF16),
+        ] {
             for chunk in [1, 2, 100] {
-                assert_eq!(decode_in_chunks(bad, chunk), Err(Code::BadRequest), "{bad:x?}");
+                let expected = Err(FileError::Unsupported(reason));
+                assert_eq!(decode_in_chunks(bad, chunk), expected, "{bad:x?}");
             }
         }
     }

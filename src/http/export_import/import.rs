@@ -28,14 +28,17 @@ use futures_util::stream;
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
-use super::key_columns::{KEY_COLUMNS, KeyColumns};
-use super::line::{LineError, LineFields, ParsedLine};
+use super::fields::{FileError, NumberedLine};
+use super::key_columns::KeyColumns;
+use super::line::{LineError, ParsedLine};
 use super::long_line::LongLineMemory;
-use super::recognition::BodyRecordReader;
+use super::recognition::{BodyRecordReader, ReadOptions};
 use super::result::ImportTally;
-use super::{FORMAT, LINE_BYTES_MAX, TransferFormat, line_bytes_max};
+use super::{
+    FORM, FORMAT, LINE_BYTES_MAX, TransferFormat, declared_format, line_bytes_max, media_type,
+};
 use crate::http::problem::{Code, Problem};
-use crate::http::request::parameter::{FLAG, PREFIX};
+use crate::http::request::parameter::{FLAG, PREFIX, ParameterKind, pattern_schema};
 use crate::http::request::query::parameters;
 use crate::http::request::sender::TokenHolder;
 use crate::http::request::shares::Requester;
@@ -52,6 +55,11 @@ const STOP_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Many lines share the network, so on a slow link, shorter attempts would all expire together.
 const ATTEMPT_TIMEOUT_MIN: Duration = Duration::from_secs(8);
+
+const KEY_COLUMNS: ParameterKind<KeyColumns> =
+    ParameterKind::new("a column name, or several separated by commas", KeyColumns::parse, || {
+        pattern_schema("^[^,]+(,[^,]+)*$")
+    });
 
 parameters! {
     ImportParameters {
@@ -132,9 +140,12 @@ pub(super) async fn import(State(api): Api, request: Request) -> Result<Json<Imp
     check_uncompressed(&parts.headers)?;
     let format = match params.format {
         Some(format) => Some(format),
-        None => TransferFormat::from_content_type(&parts.headers)
+        None => declared_format(&parts.headers)
             .map_err(|reason| Problem::new(Code::BadRequest, reason))?,
     };
+    let content_type = parts.headers.get(CONTENT_TYPE);
+    let may_lack_newlines = content_type.is_some_and(|found| media_type(found) == FORM);
+    let read_options = ReadOptions { format, key_columns: params.key_column, may_lack_newlines };
 
     let client = Requester::from_extensions(&parts.extensions);
     let permit = api.import_limit.try_take(&client, 1);
@@ -152,9 +163,7 @@ pub(super) async fn import(State(api): Api, request: Request) -> Result<Json<Imp
     let is_admin = token_holder.as_ref().is_none_or(|TokenHolder(token)| token.grants.admin);
     let mut source = ImportSource {
         body,
-        records: BodyRecordReader::new(format, longest_line_bytes)
-            .with_content_type(parts.headers.get(CONTENT_TYPE))
-            .with_key_columns(params.key_column),
+        records: BodyRecordReader::new(read_options, longest_line_bytes),
         assigns_new_versions: restamp,
         prefix: params.prefix.unwrap_or_default(),
         api: &api,
@@ -272,19 +281,21 @@ impl ImportSource<'_> {
     /// Fails if the rest of the body cannot be read.
     async fn next_line(&mut self) -> Result<Option<ImportLine>, Problem> {
         loop {
-            while let Some((number, fields)) = self.records.next_record(self.at_eof) {
-                if let Some(line) = self.parse_line(number, fields) {
+            let record = self.records.next_record(self.at_eof);
+            self.tally.lock().set_format(self.records.format_description());
+
+            if let Some(record) = record {
+                if let Some(line) = self.parse_line(record) {
                     return Ok(Some(line));
                 }
-            }
-
-            if self.at_eof {
+            } else if self.at_eof {
                 if let Some(reason) = self.records.incomplete_reason() {
                     self.tally.lock().mark_incomplete(reason);
                 }
                 return Ok(None);
+            } else {
+                self.read_chunk().await?;
             }
-            self.read_chunk().await?;
         }
     }
 
@@ -305,8 +316,8 @@ impl ImportSource<'_> {
     }
 
     /// Updates the tally for one line, and returns the line if there is something to write.
-    fn parse_line(&self, number: u64, fields: Result<LineFields, LineError>) -> Option<ImportLine> {
-        let parsed = fields.and_then(|fields| {
+    fn parse_line(&self, (number, fields): NumberedLine) -> Option<ImportLine> {
+        let parsed = fields.map_err(LineError::from).and_then(|fields| {
             fields.parse(&self.prefix, self.assigns_new_versions, &self.api.body_budget)
         });
 
@@ -368,8 +379,9 @@ impl ImportSource<'_> {
         };
 
         self.at_eof = chunk.is_none();
-        self.records.push(chunk.unwrap_or_default(), self.at_eof)?;
-        self.tally.lock().set_format(self.records.format_description());
-        Ok(())
+        self.records.push(chunk.unwrap_or_default(), self.at_eof).map_err(|error| match error {
+            FileError::Unsupported(reason) => Problem::new(Code::BadRequest, reason),
+            FileError::BadHeader(columns) => Problem::bad_fields(columns),
+        })
     }
 }

@@ -7,8 +7,7 @@ use std::sync::Arc;
 use serde_json::value::RawValue;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::line::{LineError, LineFields};
-use crate::http::request::parameter::{ParameterKind, pattern_schema};
+use super::fields::{LineFields, RecordError};
 
 /// Maximum size of a row. The limit is needed because a row's fields are all parsed into memory.
 pub(super) const ROW_BYTES_MAX: usize = 4 * 1024 * 1024;
@@ -18,21 +17,18 @@ const SEEN_KEYS_MAX: usize = 1_000_000;
 const OBJECT_KEY_ADVICE: &str = ". Choose another column, or replace the object with one of its \
     fields. For a MongoDB export: jq -c '._id |= .[\"$oid\"]' FILE";
 
-pub(super) const KEY_COLUMNS: ParameterKind<KeyColumns> = ParameterKind::new(
-    "a column name, or several separated by commas",
-    |text| {
-        let names = std::str::from_utf8(text).ok()?.split(',');
-        let names = names.map(|name| (!name.is_empty()).then(|| name.to_owned()));
-        names.collect::<Option<_>>().map(KeyColumns)
-    },
-    || pattern_schema("^[^,]+(,[^,]+)*$"),
-);
-
 /// The columns whose values are joined with `/` to form the key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct KeyColumns(Arc<[String]>);
+pub(crate) struct KeyColumns(Arc<[String]>);
 
 impl KeyColumns {
+    /// Parses a column name, or several separated by commas.
+    pub(crate) fn parse(text: &[u8]) -> Option<Self> {
+        let names = std::str::from_utf8(text).ok()?.split(',');
+        let names = names.map(|name| (!name.is_empty()).then(|| name.to_owned()));
+        names.collect::<Option<_>>().map(Self)
+    }
+
     /// Returns the first key column that does not appear in `header`.
     pub(super) fn missing_from(&self, header: &[String]) -> Option<&str> {
         let columns: BTreeSet<_> = header.iter().map(|cell| normalize_column_name(cell)).collect();
@@ -46,8 +42,8 @@ impl KeyColumns {
     ///
     /// # Errors
     /// Fails if the row is not an object, or lacks one of the key columns.
-    pub(super) fn to_record(&self, row: &[u8]) -> Result<LineFields, LineError> {
-        let invalid = || LineError::invalid("the line is not a valid JSON object");
+    pub(super) fn to_record(&self, row: &[u8]) -> Result<LineFields, RecordError> {
+        let invalid = || RecordError::invalid("the line is not a valid JSON object");
         let row = std::str::from_utf8(row).map_err(|_| invalid())?.trim_ascii();
         let fields: BTreeMap<String, &RawValue> =
             serde_json::from_str(row).map_err(|_| invalid())?;
@@ -85,14 +81,14 @@ fn key_part(json: &str) -> Option<String> {
 }
 
 /// Explains why the raw `json` of a field cannot be part of a key.
-fn unusable_key_error(name: &str, json: &str) -> LineError {
+fn unusable_key_error(name: &str, json: &str) -> RecordError {
     let (problem, advice) = match json.bytes().next() {
         Some(b'{') => ("is an object", OBJECT_KEY_ADVICE),
         Some(b'[') => ("is an array", ""),
         Some(b't' | b'f') => ("is a Boolean", ""),
         _ => ("missing or empty", ""),
     };
-    LineError::invalid(format!(
+    RecordError::invalid(format!(
         "{name}: {problem}; a key column must contain text or a number{advice}"
     ))
 }
@@ -109,12 +105,12 @@ pub(super) struct SeenKeys(BTreeSet<u64>);
 
 impl SeenKeys {
     /// Passes the record through, or fails if an earlier row had the same key.
-    pub(super) fn check_unique(&mut self, record: LineFields) -> Result<LineFields, LineError> {
+    pub(super) fn check_unique(&mut self, record: LineFields) -> Result<LineFields, RecordError> {
         let hash = xxh3_64(record.key.as_deref().unwrap_or_default().as_bytes());
         if self.0.contains(&hash) {
             let detail = "an earlier row has the same key; add a column that makes it unique, as \
                 in --key-column first,second";
-            return Err(LineError { key: record.key, ..LineError::invalid(detail) });
+            return Err(RecordError { key: record.key, ..RecordError::invalid(detail) });
         }
 
         if self.0.len() < SEEN_KEYS_MAX {
@@ -130,7 +126,7 @@ mod tests {
 
     #[test]
     fn key_joins_the_key_columns_and_value_is_the_whole_row() {
-        let columns = KEY_COLUMNS.read(b"user id,day").unwrap();
+        let columns = KeyColumns::parse(b"user id,day").unwrap();
         let row = r#"{"day": 1.50, "User-Id": "\u00e9", "tags": [1]}"#;
 
         let record = columns.to_record(format!("{row}\r").as_bytes()).unwrap();
@@ -150,6 +146,6 @@ mod tests {
             assert!(error.unwrap_err().detail.starts_with(&format!("day: {problem}")), "{day}");
         }
         assert!(columns.to_record(b"[1]").is_err());
-        assert!(KEY_COLUMNS.read(b"a,").is_err());
+        assert!(KeyColumns::parse(b"a,").is_none());
     }
 }

@@ -4,10 +4,8 @@ use a3_node::kv::import::ImportEntry;
 use a3_types::limits::{TTL_MS_MAX, VALUE_BYTES_CEILING};
 use a3_types::{Content, Hlc, Key, NewContent, Record, Version};
 use bytes::Bytes;
-use serde::de::{Error as _, IgnoredAny};
-use serde::{Deserialize, Deserializer};
-use serde_json::value::RawValue;
 
+use super::fields::{LineFields, RecordError};
 use crate::http::problem::{Code, Problem};
 use crate::http::request::body::BodyBudget;
 use crate::http::request::key;
@@ -16,61 +14,14 @@ use crate::http::request::parameter::{BASE64, ParameterKind, TTL, VALUE_TYPE};
 /// The prefix of a base64-encoded content type. A CSV export encodes a content type if a
 /// spreadsheet might otherwise evaluate it as a formula.
 pub(super) const BASE64_TYPE_PREFIX: &str = "base64:";
-/// How much of the body to buffer, at most, before deciding on its format. Only a CSV header may
-/// need more.
-pub(super) const DETECTION_BYTES_MAX: usize = 64 * 1024;
 const CHECKSUM_MISMATCH: &str = "checksum: the row was changed after it was exported. Spreadsheets \
     reformat numbers and dates when they save a file. To store the rows as they are now, import \
     the file with restamp=true";
-
-/// The fields of one line. `end` and `error` appear only in the last line of an export.
-#[derive(Debug, Default, PartialEq, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-pub(super) struct LineFields {
-    // The capitalized aliases accept JSON from PowerShell, which writes `Key` and `Value`.
-    #[serde(alias = "Key")]
-    pub(super) key: Option<String>,
-    pub(super) key_base64: Option<String>,
-    pub(super) version: Option<String>,
-    /// The time of the original write, as a hybrid logical clock timestamp in hexadecimal.
-    pub(super) written: Option<String>,
-    #[serde(alias = "Value", deserialize_with = "text_or_json")]
-    pub(super) value: Option<String>,
-    pub(super) value_base64: Option<String>,
-    pub(super) content_type: Option<String>,
-    pub(super) expires_at_ms: Option<u64>,
-    pub(super) ttl: Option<String>,
-    pub(super) deleted: bool,
-    /// Whether the record was damaged when it was exported, in which case the line has no value.
-    pub(super) damaged: bool,
-    /// The checksum of the record, from a CSV export. See [`checksum_text`].
-    pub(super) checksum: Option<String>,
-    /// The value's length. Listings include this field, so an import accepts and ignores it.
-    pub(super) bytes: Option<IgnoredAny>,
-    pub(super) end: Option<IgnoredAny>,
-    pub(super) error: Option<IgnoredAny>,
-}
-
-/// Deserializes a JSON string as its contents. Any other JSON value is kept as its original text,
-/// so that large numbers are not rounded.
-fn text_or_json<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<String>, D::Error> {
-    let Some(json) = Option::<&RawValue>::deserialize(deserializer)?.map(RawValue::get) else {
-        return Ok(None);
-    };
-    if json.starts_with('"') {
-        serde_json::from_str(json).map_err(D::Error::custom)
-    } else {
-        Ok(Some(json.to_owned()))
-    }
-}
 
 /// Formats a checksum for CSV. The leading letter keeps spreadsheets from treating it as a number.
 pub(super) fn checksum_text(checksum: u64) -> String {
     format!("x{checksum:016x}")
 }
-
-/// A line number, and the result of parsing that line.
-pub(super) type NumberedLine = (u64, Result<LineFields, LineError>);
 
 /// The content of a valid line.
 #[derive(Debug, PartialEq, Eq)]
@@ -101,6 +52,12 @@ impl LineError {
 
     pub(super) fn with_key(self, key: &Key) -> Self {
         Self { key: Some(String::from_utf8_lossy(key.as_bytes()).into_owned()), ..self }
+    }
+}
+
+impl From<RecordError> for LineError {
+    fn from(RecordError { detail, key, is_too_long }: RecordError) -> Self {
+        Self { code: if is_too_long { Code::LineTooLong } else { Code::BadLine }, detail, key }
     }
 }
 

@@ -5,18 +5,18 @@
 //! [`line`] turns each line back into a record.
 //!
 //! Imports also accept files from other tools. [`recognition`] detects the format, [`encoding`]
-//! converts the text to UTF-8, [`json`] parses Consul and etcd records, and [`key_columns`]
+//! converts the text to UTF-8, [`csv`] and [`json`] parse it, and [`key_columns`]
 //! turns the rows of an arbitrary table into records.
 
 mod csv;
 mod encoding;
 mod export;
+mod fields;
 mod import;
 mod json;
 mod key_columns;
 mod line;
 mod long_line;
-mod ndjson;
 mod recognition;
 mod result;
 mod writer;
@@ -32,6 +32,7 @@ use axum::http::{HeaderMap, HeaderValue};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
+use self::recognition::TransferFormat;
 use super::ApiState;
 use super::request::parameter::{ParameterKind, string_enum};
 
@@ -46,12 +47,6 @@ const LINE_OVERHEAD_BYTES: usize = 16 * 1024;
 
 pub(super) fn routes() -> OpenApiRouter<Arc<ApiState>> {
     OpenApiRouter::new().routes(routes!(export::export)).routes(routes!(import::import))
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum TransferFormat {
-    Ndjson,
-    Csv,
 }
 
 const FORMAT: ParameterKind<TransferFormat> = ParameterKind::new(
@@ -73,31 +68,29 @@ fn media_type(content_type: &HeaderValue) -> String {
     text.split(';').next().unwrap_or_default().trim().to_ascii_lowercase()
 }
 
-impl TransferFormat {
-    /// Returns the format that the `Content-Type` header declares, or `None` for the generic types
-    /// that clients send by default. Fails if the type is not supported.
-    fn from_content_type(headers: &HeaderMap) -> Result<Option<Self>, String> {
-        let Some(content_type) = headers.get(CONTENT_TYPE) else { return Ok(None) };
+/// Returns the format that the `Content-Type` header declares, or `None` for the generic types
+/// that clients send by default. Fails if the type is not supported.
+fn declared_format(headers: &HeaderMap) -> Result<Option<TransferFormat>, String> {
+    let Some(content_type) = headers.get(CONTENT_TYPE) else { return Ok(None) };
 
-        match media_type(content_type).as_str() {
-            // Browsers on Windows label CSV files with Excel's content type.
-            "" | "text/plain" | "application/octet-stream" | FORM | "application/vnd.ms-excel" => {
-                Ok(None)
-            }
-            NDJSON
-            | "application/ndjson"
-            | "application/jsonl"
-            | "application/x-jsonlines"
-            | "application/json" => Ok(Some(TransferFormat::Ndjson)),
-            CSV | "text/tab-separated-values" => Ok(Some(TransferFormat::Csv)),
-            "multipart/form-data" => {
-                Err("the body is a multipart form; send the raw file with curl -T or --data-binary"
-                    .to_owned())
-            }
-            _ => Err(format!(
-                "the Content-Type is neither {NDJSON} nor {CSV}; specify the format with ?format="
-            )),
+    match media_type(content_type).as_str() {
+        // Browsers on Windows label CSV files with Excel's content type.
+        "" | "text/plain" | "application/octet-stream" | FORM | "application/vnd.ms-excel" => {
+            Ok(None)
         }
+        NDJSON
+        | "application/ndjson"
+        | "application/jsonl"
+        | "application/x-jsonlines"
+        | "application/json" => Ok(Some(TransferFormat::Ndjson)),
+        CSV | "text/tab-separated-values" => Ok(Some(TransferFormat::Csv)),
+        "multipart/form-data" => {
+            Err("the body is a multipart form; send the raw file with curl -T or --data-binary"
+                .to_owned())
+        }
+        _ => Err(format!(
+            "the Content-Type is neither {NDJSON} nor {CSV}; specify the format with ?format="
+        )),
     }
 }
 

@@ -10,9 +10,9 @@ use a3_types::{
 use bytes::Bytes;
 use proptest::prelude::*;
 
-use super::csv::{CsvLayout, CsvRowReader};
-use super::line::{LineError, LineFields, ParsedLine};
-use super::ndjson::NdjsonLineReader;
+use super::fields::NumberedLine;
+use super::line::{LineError, ParsedLine};
+use super::recognition::{BodyRecordReader, ReadOptions};
 use super::writer::{CSV_HEADER, write_csv_row};
 use super::*;
 use crate::http::kv::list_documents::write_line;
@@ -31,14 +31,24 @@ fn bodies() -> BodyBudget {
     })
 }
 
+/// Splits a body that arrives in chunks of the given size into its records.
+fn read(body: &[u8], chunk: usize, line_bytes_max: usize) -> Vec<NumberedLine> {
+    let mut reader = BodyRecordReader::new(ReadOptions::default(), line_bytes_max);
+    let mut records = Vec::new();
+    for chunk in body.chunks(chunk).chain([&[][..]]) {
+        reader.push(Bytes::copy_from_slice(chunk), chunk.is_empty()).unwrap();
+        records.extend(std::iter::from_fn(|| reader.next_record(chunk.is_empty())));
+    }
+    records
+}
+
+fn first_line(body: &[u8]) -> Result<ParsedLine, LineError> {
+    let (_, fields) = read(body, usize::MAX, 100_000).remove(0);
+    fields?.parse(b"", false, &bodies())
+}
+
 fn json(line: &str) -> Result<ParsedLine, LineError> {
-    let mut lines = NdjsonLineReader::new(100_000);
-    lines.push(&Bytes::copy_from_slice(line.as_bytes()));
-    lines
-        .next_line(true)
-        .unwrap()
-        .1
-        .and_then(|fields: LineFields| fields.parse(b"", false, &bodies()))
+    first_line(line.as_bytes())
 }
 
 fn entry(line: &str) -> ImportEntry {
@@ -210,12 +220,10 @@ fn large_values_of_escaped_characters_round_trip() {
             ListedKey { key: key.clone(), outline: Some(RecordInfo::from_record(&record, true)) };
         write_line(&RecordLine::from(&item), &mut line);
 
-        let mut lines = NdjsonLineReader::new(line_bytes_max(bodies.largest_value_bytes()));
-        lines.push(&Bytes::from(line));
+        let longest = line_bytes_max(bodies.largest_value_bytes());
+        let (_, fields) = read(&line, usize::MAX, longest).remove(0);
         assert_eq!(
-            exact_record(
-                lines.next_line(true).unwrap().1.unwrap().parse(b"", false, &bodies).unwrap()
-            ),
+            exact_record(fields.unwrap().parse(b"", false, &bodies).unwrap()),
             (key, record)
         );
     }
@@ -239,10 +247,7 @@ fn exported_row(key: &str, value: &str, content_type: Option<&str>) -> (Key, Rec
 }
 
 fn imported_row(row: &str) -> Result<ParsedLine, LineError> {
-    let body = Bytes::from([CSV_HEADER, row.as_bytes()].concat());
-    let layout = CsvLayout::detect(&body, true, None).unwrap().unwrap();
-    let mut rows = CsvRowReader::new(layout, body, 100_000);
-    rows.next_row(true).unwrap().1.and_then(|fields| fields.parse(b"", false, &bodies()))
+    first_line(&[CSV_HEADER, row.as_bytes()].concat())
 }
 
 #[test]
@@ -362,28 +367,18 @@ proptest! {
         let longest = line_bytes_max(VALUE_BYTES_MAX);
         let bodies = bodies();
 
-        let mut read = NdjsonLineReader::new(longest);
         let mut found = Vec::new();
-        for chunk in lines.chunks(chunk) {
-            read.push(&Bytes::copy_from_slice(chunk));
-            while let Some((number, fields)) = read.next_line(false) {
-                prop_assert_eq!(number, found.len() as u64 + 1);
-                found.push(fields.unwrap().parse(b"", false, &bodies).unwrap());
-            }
+        for (number, fields) in read(&lines, chunk, longest) {
+            prop_assert_eq!(number, found.len() as u64 + 1);
+            found.push(fields.unwrap().parse(b"", false, &bodies).unwrap());
         }
         prop_assert_eq!(found.pop(), Some(ParsedLine::ExportEnd));
         prop_assert_eq!(found.into_iter().map(exact_record).collect::<Vec<_>>(), all.clone());
 
-        let layout = CsvLayout::detect(CSV_HEADER, true, None).unwrap().unwrap();
-        let mut read = CsvRowReader::new(layout, Bytes::from_static(CSV_HEADER), longest);
         let mut found = Vec::new();
-        for chunk in rows[CSV_HEADER.len()..].chunks(chunk) {
-            read.push(Bytes::copy_from_slice(chunk));
-            while let Some((_, fields)) = read.next_row(false) {
-                found.push(exact_record(fields.unwrap().parse(b"", false, &bodies).unwrap()));
-            }
+        for (_, fields) in read(&rows, chunk, longest) {
+            found.push(exact_record(fields.unwrap().parse(b"", false, &bodies).unwrap()));
         }
-        prop_assert!(read.next_row(true).is_none());
         prop_assert_eq!(found, all);
     }
 }

@@ -166,11 +166,6 @@ impl Problem {
         self
     }
 
-    pub(in crate::http) fn with_advice(mut self, advice: &str) -> Self {
-        self.0.body.detail = format!("{}; {advice}", self.0.body.detail);
-        self
-    }
-
     /// Prefixes the error detail with `part`, the part of the request that caused the error.
     pub(in crate::http) fn with_context(mut self, part: &str) -> Self {
         self.0.body.detail = format!("{part}: {}", self.0.body.detail);

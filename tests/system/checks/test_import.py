@@ -151,7 +151,7 @@ class Spelling(NamedTuple):
 
 
 SPELLINGS = (
-    ("utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be"),
+    ("utf-8", "utf-8-sig", "utf-16-le", "utf-16-be"),
     (",", ";", "\t", "|"),
     ("\n", "\r\n", "\r"),
     ("lower", "title", "upper"),
@@ -186,6 +186,8 @@ def csv_file(spelling: Spelling, prefix: str = "") -> bytes:
         rows[:0] = [row(spelling.top, "", "", ""), row("", "", "", "")]
     for key, record in RECORDS.items():
         rows.append(row(prefix + key, record.value, record.content_type, "1h" if record.expires else ""))
+    if spelling.encoding.startswith("utf-16"):
+        rows.insert(0, "\ufeff")
     return "".join(rows).encode(spelling.encoding)
 
 
@@ -327,6 +329,8 @@ UNREADABLE: dict[str, tuple[bytes, list[str]]] = {
     "with an unknown column": (b"\nkey,value,notes\ncity,Fes,x\n", ["notes", "unknown column", "line 2"]),
     "with a record above the header": (b"city,Fes\nkey,value\n", ["line 1", "line 2", "looks like the header"]),
     "in Windows-1252": ("key;value\ncafé;1\n".encode("cp1252"), ["line 2", "not UTF-8"]),
+    "in UTF-16 without a byte order mark": ("key,value\ncity,Fes\n".encode("utf-16-le"), ["byte order mark"]),
+    "with row labels that are not numbers": (b",key,value\nAda,city,Fes\n", ["line 2", "not a row number"]),
     "with an unclosed quote": (b'key,value\ncity,"Fes\n', ["line 2", "quote"]),
     "with JSON that is not a record": (b'{"port": 80}', ["line 1", "to_entries"]),
     "compressed by gzip": (gzip.compress(b"key,value\ncity,Fes\n"), ["gunzip"]),

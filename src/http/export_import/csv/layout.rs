@@ -1,20 +1,20 @@
 //! Detects a CSV file's separator and header from its first lines.
 //!
 //! Spreadsheets save whatever is on screen, so we tolerate a title above the header, empty columns
-//! next to the table, column names in any case, and locale-specific separators.
+//! next to the table, column names in any case, and locale-specific separators. pandas and
+//! R write row labels into an unnamed first column, to which a table gives a name.
 
-use std::borrow::Cow;
 use std::collections::BTreeSet;
+use std::iter::once;
 
 use a3_types::text::pluralize;
-use csv_core::ReaderBuilder;
+use csv_core::{ReadRecordResult, ReaderBuilder};
 
-use super::labels::{self, LABEL_FIELD, can_keep_labels, label_columns};
-use super::quotes::{QuoteCheck, QuoteState};
+use super::quotes::has_stray_quote;
 use super::{CELLS_MAX, count_line_breaks};
+use crate::http::export_import::fields::FileError;
 use crate::http::export_import::key_columns::{KeyColumns, normalize_column_name};
-use crate::http::problem::{BadParameter, Problem};
-use crate::rest::problem::LABEL_COLUMN;
+use crate::rest::problem::{BadParameter, LABEL_COLUMN};
 
 /// The column names that an import understands.
 const COLUMNS: [&str; 11] = [
@@ -53,12 +53,12 @@ pub(in crate::http::export_import) struct CsvLayout {
     /// Whether each separator is followed by a space that is not part of the cell.
     pub(super) has_space_after_separator: bool,
     /// The column names in order, with `None` for an unnamed column.
-    pub(super) columns: Vec<Option<Cow<'static, str>>>,
+    pub(super) columns: Vec<Option<String>>,
     /// The columns that form the key, if whole rows are stored as JSON objects. In that mode,
     /// columns may have any name.
     pub(super) key_columns: Option<KeyColumns>,
-    /// Whether the first column has no name, and its labels become the field [`LABEL_FIELD`].
-    pub(super) keeps_labels: bool,
+    /// Whether the first column has no name in the file.
+    pub(super) has_labels: bool,
     /// The number of lines up to and including the header.
     pub(super) header_lines: u64,
     /// The byte offset of the first record, just after the header.
@@ -66,7 +66,8 @@ pub(in crate::http::export_import) struct CsvLayout {
 }
 
 impl CsvLayout {
-    /// Detects the layout, or returns `None` if more input is needed.
+    /// Takes the first row that names the key columns when it is split at one of the separators.
+    /// Returns `None` if more input is needed.
     ///
     /// # Errors
     /// Fails if the header is missing or contains an unknown column.
@@ -74,78 +75,87 @@ impl CsvLayout {
         start: &[u8],
         at_eof: bool,
         key_columns: Option<&KeyColumns>,
-    ) -> Result<Option<Self>, Problem> {
-        let result = Self::find_header(start, at_eof, key_columns, false);
-
-        // The row labels can be the key. Try that last, because a title may look like their header.
-        let may_need_input = result == Ok(None) && start.len() < HEADER_BYTES_MAX;
-        if key_columns.is_none() || may_need_input || matches!(result, Ok(Some(_))) {
-            return result;
-        }
-        Self::find_header(start, at_eof, key_columns, true).or(result)
-    }
-
-    /// With `names_labels`, an unnamed first column is treated as if it were named [`LABEL_FIELD`].
-    fn find_header(
-        start: &[u8],
-        at_eof: bool,
-        key_columns: Option<&KeyColumns>,
-        names_labels: bool,
-    ) -> Result<Option<Self>, Problem> {
-        let mut next_line_start = 0;
-        let mut explicit_separator = None;
+    ) -> Result<Option<Self>, FileError> {
+        let names_key = |cells: &[String]| match key_columns {
+            Some(key_columns) => key_columns.missing_from(cells).is_none(),
+            None => cells.iter().any(|cell| is_key_column(cell)),
+        };
+        let mut separators = SEPARATORS;
         let mut titles = Vec::new();
+        let mut keyed_by_labels = None;
+        let mut offset = 0;
 
-        for line_number in 1..=HEADER_LINES_MAX {
-            let line_start = next_line_start;
-            let rest = &start[line_start..];
-            let line = match line_length(rest) {
-                Some(length) => &rest[..length],
-                None if at_eof && !rest.is_empty() => rest,
-                None if at_eof => break,
-                // A few rows of a wide table fill the buffer, and are enough to give advice.
-                None if start.len() >= HEADER_BYTES_MAX && titles.len() > 1 => break,
-                None => return Ok(None),
-            };
-            next_line_start += line.len();
-
+        for number in 1..=HEADER_LINES_MAX {
+            let rest = &start[offset..];
+            let Some(line) = first_line(rest, at_eof) else { break };
+            offset += line.len();
             if let Some(separator) = parse_sep_directive(line) {
-                explicit_separator = Some([separator]);
+                separators = separator;
                 continue;
             }
-            let separators = explicit_separator
-                .as_ref()
-                .map_or(SEPARATORS, |explicit_separator| &explicit_separator[..]);
-            let header = parse_header(rest, at_eof, separators, key_columns, names_labels);
-            let Some(Header { row, separator, cells }) = header else {
-                if separators.iter().any(|&separator| first_row(rest, at_eof, separator).is_none())
-                {
-                    return Ok(None);
+
+            let rows: Vec<_> =
+                separators.iter().map(|&byte| Row::read(rest, byte, at_eof)).collect();
+            let layout = |row| Self::new(row, offset - line.len(), number, &titles, key_columns);
+            for row in rows.iter().filter(|row| row.is_whole) {
+                if names_key(&row.cells) {
+                    return layout(row).map(Some);
                 }
-                titles.push((line_number, line));
-                continue;
-            };
+                // Labels as the key are the last resort, because a title looks like their header.
+                if keyed_by_labels.is_none() && names_key(&name_labels(&row.cells)) {
+                    keyed_by_labels = Some(layout(row));
+                }
+            }
 
-            check_title_lines(&titles, separator, line_number)?;
-            check_encoding(row, separator, line_number)?;
-            let columns = parse_columns(&cells, line_number, key_columns.is_some())?;
-
-            let has_space_after_separator =
-                cells.len() > 1 && cells[1..].iter().all(|cell| cell.starts_with(' '));
-            let key_columns = key_columns.cloned();
-            let layout = Self {
-                separator,
-                has_space_after_separator,
-                columns,
-                keeps_labels: key_columns.is_some() && can_keep_labels(&cells),
-                key_columns,
-                header_lines: line_number + count_line_breaks(None, row.trim_ascii_end()),
-                header_bytes: line_start + row.len(),
-            };
-            return Ok(Some(layout));
+            if rows.iter().any(|row| row.needs_input) {
+                break;
+            }
+            titles.push((number, line));
         }
 
-        Err(missing_header_error(&titles, key_columns))
+        let has_all_lines = titles.last().is_some_and(|(number, _)| *number == HEADER_LINES_MAX);
+        if !at_eof && !has_all_lines && start.len() < HEADER_BYTES_MAX {
+            return Ok(None);
+        }
+        keyed_by_labels.unwrap_or_else(|| Err(missing_header_error(&titles, key_columns))).map(Some)
+    }
+
+    /// Checks the header, which begins at `offset` on the line `number`, and the `titles` above it.
+    fn new(
+        header: &Row<'_>,
+        offset: usize,
+        number: u64,
+        titles: &[(u64, &[u8])],
+        key_columns: Option<&KeyColumns>,
+    ) -> Result<Self, FileError> {
+        // A line with several cells may be a data row, and then the header is probably one too.
+        for (title_number, title) in titles {
+            let cells = Row::read(title, header.separator, true).cells;
+            if cells.iter().filter(|cell| !is_blank(cell)).count() > 1 {
+                let reason = format!(
+                    "line {number} looks like the header, but line {title_number} above it has \
+                     several cells. {TWO_ROW_HEADER_ADVICE}. Otherwise remove that line, or move \
+                     the header to the top"
+                );
+                return Err(FileError::bad_column("key", reason));
+            }
+        }
+        if let Some(name) = &header.not_utf8 {
+            let reason = format!("the column name in line {number} is {NOT_UTF8}");
+            return Err(FileError::bad_column(excerpt(name), reason));
+        }
+
+        let cells = &header.cells;
+        Ok(Self {
+            separator: header.separator,
+            has_space_after_separator: cells.len() > 1
+                && cells[1..].iter().all(|cell| cell.starts_with(' ')),
+            columns: parse_columns(cells, number, key_columns.is_some())?,
+            key_columns: key_columns.cloned(),
+            has_labels: has_labels(cells),
+            header_lines: number + count_line_breaks(None, header.text.trim_ascii_end()),
+            header_bytes: offset + header.text.len(),
+        })
     }
 
     /// Returns a human-readable description of the layout.
@@ -155,149 +165,110 @@ impl CsvLayout {
             separator => format!("\"{}\"", char::from(separator)),
         };
         let columns = pluralize(self.columns.iter().flatten().count(), "column");
-        let labels = if self.keeps_labels {
-            format!(
-                "; {LABEL_COLUMN} is kept as \"{LABEL_FIELD}\", except for whole numbers, which \
-                 need --key-column {LABEL_FIELD}"
-            )
-        } else if self.columns.first().is_some_and(Option::is_none) {
-            format!("; {LABEL_COLUMN} is ignored")
-        } else {
-            String::new()
+        let labels = match self.columns.first() {
+            _ if !self.has_labels => String::new(),
+            Some(Some(name)) => format!("; {LABEL_COLUMN} is kept as \"{name}\""),
+            _ => format!("; {LABEL_COLUMN} is ignored"),
         };
         format!("CSV, {separator}, {encoding}, {columns}{labels}")
     }
 }
 
-struct Header<'a> {
-    row: &'a [u8],
+/// The first row of some text, which spans several lines if a quoted cell contains line breaks.
+#[derive(Default)]
+struct Row<'a> {
     separator: u8,
-    cells: Vec<String>,
-}
-
-/// Finds a separator that splits the first row of `text` into a header containing the key columns.
-fn parse_header<'a>(
     text: &'a [u8],
-    at_eof: bool,
-    separators: &[u8],
-    key_columns: Option<&KeyColumns>,
-    names_labels: bool,
-) -> Option<Header<'a>> {
-    separators.iter().find_map(|&separator| {
-        let row = first_row(text, at_eof, separator)?;
-        let mut cells = split_cells(row, separator);
-        if names_labels && can_keep_labels(&cells) {
-            LABEL_FIELD.clone_into(&mut cells[0]);
-        }
-
-        let is_header = match key_columns {
-            Some(key_columns) => key_columns.missing_from(&cells).is_none(),
-            None => cells.iter().any(|cell| is_key_column(cell)),
-        };
-        is_header.then_some(Header { row, separator, cells })
-    })
+    /// Stops after one cell more than [`CELLS_MAX`], which shows that the row is too wide.
+    cells: Vec<String>,
+    /// The first cell that is not UTF-8. That is no error yet, because the row may be only a title.
+    not_utf8: Option<String>,
+    /// False if the row has not ended, or if a stray quote makes it swallow other rows.
+    is_whole: bool,
+    needs_input: bool,
 }
 
-/// Returns the first row, which spans several lines if a quoted cell contains line breaks. If a
-/// quote is never closed, the row is the first line. Returns `None` if more input is needed.
-fn first_row(text: &[u8], at_eof: bool, separator: u8) -> Option<&[u8]> {
-    let through_line_at = |offset: usize| match line_length(&text[offset..]) {
-        Some(length) => Some(&text[..offset + length]),
-        None => at_eof.then_some(text),
-    };
-
-    let mut quote_state = QuoteState::default();
-    let mut quote_check = QuoteCheck::default();
-    let mut cell_start = 0;
-    for (offset, &byte) in text.iter().enumerate() {
-        if quote_state == QuoteState::CellStart {
-            cell_start = offset;
-        }
-        quote_check.inspect(quote_state, byte, separator);
-        if quote_check.has_stray_quote || offset - cell_start >= WRAPPED_HEADER_BYTES_MAX {
-            return through_line_at(0);
+impl<'a> Row<'a> {
+    fn read(text: &'a [u8], separator: u8, at_eof: bool) -> Self {
+        let mut row = Self { separator, ..Self::default() };
+        // `csv_core` would skip a blank line, and read the next one.
+        if text.starts_with(b"\n") || text.starts_with(b"\r") {
+            return row;
         }
 
-        quote_state = quote_state.next(byte, separator);
-        let ends_line = matches!(byte, b'\r' | b'\n') || offset + 1 == text.len();
-        if ends_line && quote_state != QuoteState::Quoted {
-            return through_line_at(offset);
+        let input = [text, if at_eof { b"\n" } else { b"" }].concat();
+        let mut output = vec![0; input.len()];
+        let mut ends = vec![0; input.len().min(CELLS_MAX + 1)];
+        let mut reader = ReaderBuilder::new().delimiter(separator).build();
+        let (result, read, written, count) = reader.read_record(&input, &mut output, &mut ends);
+
+        let mut cell_start = 0;
+        for &cell_end in &ends[..count] {
+            let cell = String::from_utf8_lossy(&output[cell_start..cell_end]).into_owned();
+            if cell.as_bytes() != &output[cell_start..cell_end] {
+                row.not_utf8.get_or_insert_with(|| cell.clone());
+            }
+            row.cells.push(cell);
+            cell_start = cell_end;
         }
+
+        // The reader stops after the `\r` of a `\r\n`.
+        let last_byte = read.min(text.len()).saturating_sub(1);
+        match first_line(&text[last_byte..], at_eof) {
+            Some(line_end) if result != ReadRecordResult::InputEmpty => {
+                row.text = &text[..last_byte + line_end.len()];
+                row.is_whole = !has_stray_quote(row.text, separator);
+            }
+            _ => row.needs_input = !at_eof && written - cell_start < WRAPPED_HEADER_BYTES_MAX,
+        }
+        row
     }
-
-    if at_eof { through_line_at(0) } else { None }
 }
 
-/// Returns the length of the first line including its `\n`, `\r\n` or `\r`. Returns `None` if the
-/// line may not be complete yet.
-fn line_length(text: &[u8]) -> Option<usize> {
-    let end = text.iter().position(|byte| matches!(byte, b'\r' | b'\n'))?;
-    match (text[end], text.get(end + 1)) {
-        (b'\r', Some(b'\n')) => Some(end + 2),
-        (b'\r', None) => None,
-        _ => Some(end + 1),
+/// Returns the first line including its `\n`, `\r\n` or `\r`, or `None` if it may not be complete.
+fn first_line(text: &[u8], at_eof: bool) -> Option<&[u8]> {
+    let end = text.iter().position(|byte| matches!(byte, b'\r' | b'\n')).unwrap_or(text.len());
+    match text[end..] {
+        [b'\r', b'\n', ..] => Some(&text[..end + 2]),
+        [] | [b'\r'] => (at_eof && !text.is_empty()).then_some(text),
+        _ => Some(&text[..=end]),
     }
 }
 
 /// Parses a line such as `sep=;`, which Excel puts at the start of some files.
-fn parse_sep_directive(line: &[u8]) -> Option<u8> {
-    let (name, separator) = line.trim_ascii_end().split_at_checked(4)?;
-    match separator {
-        [separator] if name.eq_ignore_ascii_case(b"sep=") => Some(*separator),
-        // A tab separator was trimmed away as whitespace above.
-        [] if name.eq_ignore_ascii_case(b"sep=") && line.get(4) == Some(&b'\t') => Some(b'\t'),
-        _ => None,
-    }
-}
-
-/// Tolerates any encoding, because the line may be only a title.
-fn split_cells(line: &[u8], separator: u8) -> Vec<String> {
-    let cells = split_raw_cells(line, separator);
-    cells.iter().map(|cell| String::from_utf8_lossy(cell).into_owned()).collect()
-}
-
-/// Stops after one cell more than [`CELLS_MAX`], which shows that the line is too wide.
-fn split_raw_cells(line: &[u8], separator: u8) -> Vec<Vec<u8>> {
-    let row = [line, b"\n"].concat();
-    let mut text = vec![0; row.len()];
-    let mut ends = vec![0; row.len().min(CELLS_MAX + 1)];
-    let mut reader = ReaderBuilder::new().delimiter(separator).build();
-    let (_, _, _, count) = reader.read_record(&row, &mut text, &mut ends);
-
-    let offsets = [0].into_iter().chain(ends.iter().copied());
-    let cells = offsets.zip(&ends[..count]);
-    cells.map(|(begin, end)| text[begin..*end].to_vec()).collect()
-}
-
-/// Checks that the column names are UTF-8, because a table stores them in every row.
-fn check_encoding(header: &[u8], separator: u8, line: u64) -> Result<(), Problem> {
-    let cells = split_raw_cells(header, separator);
-    let Some(cell) = cells.iter().find(|cell| std::str::from_utf8(cell).is_err()) else {
-        return Ok(());
-    };
-
-    let name = excerpt(&String::from_utf8_lossy(cell));
-    let reason = format!("the column name in line {line} is {NOT_UTF8}");
-    Err(Problem::bad_fields(vec![BadParameter { name, reason }]))
+fn parse_sep_directive(line: &[u8]) -> Option<&[u8]> {
+    let (name, rest) = line.split_at_checked(4)?;
+    let (separator, rest) = rest.split_at_checked(1)?;
+    let is_directive = name.eq_ignore_ascii_case(b"sep=") && rest.trim_ascii().is_empty();
+    (is_directive && !b" \r\n".contains(&separator[0])).then_some(separator)
 }
 
 fn is_key_column(cell: &str) -> bool {
     matches!(normalize_column_name(cell).as_str(), "key" | "key_base64")
 }
 
-/// Checks that the lines above the header are just titles. A line with several cells may be a data
-/// row, which would mean that the line we took for the header is probably a data row too.
-fn check_title_lines(titles: &[(u64, &[u8])], separator: u8, header: u64) -> Result<(), Problem> {
-    let is_row = |line| {
-        split_cells(line, separator).iter().filter(|cell| !cell.trim().is_empty()).count() > 1
-    };
-    match titles.iter().find(|(_, line)| is_row(line)) {
-        Some((number, _)) => Err(bad_header(format!(
-            "line {header} looks like the header, but line {number} above it has several cells. \
-             {TWO_ROW_HEADER_ADVICE}. Otherwise remove that line, or move the header to the top"
-        ))),
-        None => Ok(()),
+fn is_blank(cell: &str) -> bool {
+    cell.trim().is_empty()
+}
+
+fn has_labels(header: &[String]) -> bool {
+    header.first().is_some_and(|name| is_blank(name)) && !header.iter().all(|name| is_blank(name))
+}
+
+/// Names an unnamed first column as pandas does: `index`, or else `level_0`, `level_1` and so on.
+fn name_labels(header: &[String]) -> Vec<String> {
+    let mut header = header.to_vec();
+    if has_labels(&header) {
+        let taken: BTreeSet<_> = header.iter().map(|name| normalize_column_name(name)).collect();
+        let mut names = once("index".to_owned()).chain((0..).map(|n| format!("level_{n}")));
+        header[0] = names.find(|name| !taken.contains(name)).unwrap_or_default();
     }
+    header
+}
+
+/// Whether a label could number its row. R may write the number of row 100,000 as `1e+05`.
+pub(super) fn is_row_number(label: &str) -> bool {
+    label.trim().parse().is_ok_and(f64::is_finite)
 }
 
 /// Parses the column names in a header. `is_table` means that whole rows are stored as JSON
@@ -306,7 +277,7 @@ fn parse_columns(
     cells: &[String],
     line: u64,
     is_table: bool,
-) -> Result<Vec<Option<Cow<'static, str>>>, Problem> {
+) -> Result<Vec<Option<String>>, FileError> {
     if cells.len() > CELLS_MAX {
         return Err(too_many_columns_error(line));
     }
@@ -314,12 +285,12 @@ fn parse_columns(
     let mut columns = Vec::new();
     let mut seen_columns = BTreeSet::new();
     let mut errors = Vec::new();
-    for cell in cells {
-        let name = normalize_column_name(cell);
+    for cell in if is_table { name_labels(cells) } else { cells.to_vec() } {
+        let name = normalize_column_name(&cell);
         let column = if is_table && !name.is_empty() {
-            Some(Cow::Owned(cell.trim().to_owned()))
+            Some(cell.trim().to_owned())
         } else {
-            COLUMNS.into_iter().find(|column| *column == name).map(Cow::Borrowed)
+            COLUMNS.into_iter().find(|column| *column == name).map(str::to_owned)
         };
 
         let reason = if column.is_some() && !seen_columns.insert(column.clone()) {
@@ -333,7 +304,7 @@ fn parse_columns(
             columns.push(column);
             continue;
         };
-        errors.push(BadParameter { name: excerpt(cell), reason });
+        errors.push(BadParameter { name: excerpt(&cell), reason });
     }
 
     if errors.len() > COLUMN_ERRORS_MAX {
@@ -341,78 +312,85 @@ fn parse_columns(
         errors.truncate(1);
         errors[0].reason += &format!(". Another {others} columns are invalid too");
     }
-    if errors.is_empty() { Ok(columns) } else { Err(Problem::bad_fields(errors)) }
+    if errors.is_empty() { Ok(columns) } else { Err(FileError::BadHeader(errors)) }
 }
 
-fn too_many_columns_error(line: u64) -> Problem {
+fn too_many_columns_error(line: u64) -> FileError {
     let reason = format!(
         "line {line} exceeds the limit of {CELLS_MAX} columns; remove some, or convert the table \
          to JSON"
     );
-    Problem::bad_fields(vec![BadParameter { name: "header".into(), reason }])
+    FileError::bad_column("header", reason)
 }
 
 /// Builds the error for a file in which no header was found, with advice based on its first lines.
-fn missing_header_error(lines: &[(u64, &[u8])], key_columns: Option<&KeyColumns>) -> Problem {
-    let mut lines = lines.iter().filter(|(_, line)| !line.trim_ascii().is_empty());
-    let Some((number, line)) = lines.next() else {
-        return bad_header("missing; the body is blank".to_owned());
+fn missing_header_error(lines: &[(u64, &[u8])], key_columns: Option<&KeyColumns>) -> FileError {
+    let mut filled_lines = lines.iter().filter(|(_, line)| !line.trim_ascii().is_empty());
+    let Some((number, line)) = filled_lines.next() else {
+        return FileError::Unsupported(
+            "unrecognized format: expected JSON, or CSV with a header row in its first 20 lines \
+             and 1 MiB",
+        );
     };
-
     let cells = split_with_best_separator(line);
     if cells.len() > CELLS_MAX {
         return too_many_columns_error(*number);
     }
 
-    let mut actual = format!("line {number} is {:?}", excerpt(&String::from_utf8_lossy(line)));
+    let mut reason =
+        format!("column not found; line {number} is {:?}", excerpt(&String::from_utf8_lossy(line)));
     if std::str::from_utf8(line).is_err() {
-        actual += &format!(" ({NOT_UTF8})");
+        reason += &format!(" ({NOT_UTF8})");
     }
 
-    if let Some(name) = key_columns.and_then(|key_columns| key_columns.missing_from(&cells)) {
-        let reason = format!("column not found; {actual}");
-        return Problem::bad_fields(vec![BadParameter { name: excerpt(name), reason }]);
+    let missing = key_columns.and_then(|columns| columns.missing_from(&name_labels(&cells)));
+    let next_row = filled_lines.next().map(|(_, line)| split_with_best_separator(line));
+    let next_row = next_row.unwrap_or_default();
+    if lines.iter().any(|(_, line)| line.trim_ascii_start().starts_with(b"{\"")) {
+        reason += ". If the file is JSON, remove the text before the first record, or use --format \
+            ndjson (REST: ?format=ndjson)";
+    } else if line.iter().filter(|byte| **byte == b'"').count() % 2 == 1 {
+        reason += ", which has an unclosed quote";
+    } else if missing.is_none() {
+        reason += &key_column_advice(&cells, &next_row);
     }
-
-    let next_row =
-        lines.next().map(|(_, line)| split_with_best_separator(line)).unwrap_or_default();
-    if is_group_heading(&cells, &next_row) {
-        return bad_header(format!(
-            "column not found; {actual}, which has missing or duplicate column names. \
-             {TWO_ROW_HEADER_ADVICE}. Then choose the key with --key-column NAME (REST: \
-             ?key_column=NAME). If there is no header, add the first line key,value"
-        ));
-    }
-
-    let name = suggested_key_column(&cells, &next_row);
-    let alternative = if can_keep_labels(&cells) && name != LABEL_FIELD {
-        format!(", or with --key-column {LABEL_FIELD} for {LABEL_COLUMN}")
-    } else {
-        String::new()
-    };
-    bad_header(format!(
-        "column not found; {actual}. If these are the names of the columns, choose the key with \
-         --key-column {name} (REST: ?key_column={name}){alternative}. Otherwise add the first \
-         line key,value"
-    ))
+    FileError::bad_column(excerpt(missing.unwrap_or("key")), reason)
 }
 
-fn suggested_key_column<'a>(header: &'a [String], first_row: &[String]) -> &'a str {
-    let label = first_row.first().map_or("", String::as_str);
-    if can_keep_labels(header) && labels::is_data(label.as_bytes()) {
-        // Labels such as dates may repeat, so an ID makes the safer key.
-        let id_column = header.iter().find(|cell| cell.eq_ignore_ascii_case("id"));
-        return id_column.map_or(LABEL_FIELD, String::as_str);
+/// Explains how to import a table that has no column named `key`.
+fn key_column_advice(header: &[String], first_row: &[String]) -> String {
+    if is_group_heading(header, first_row) {
+        return format!(
+            ", which has missing or duplicate column names. {TWO_ROW_HEADER_ADVICE}. Then choose \
+             the key with --key-column NAME (REST: ?key_column=NAME). If there is no header, add \
+             the first line key,value"
+        );
     }
 
+    let columns = name_labels(header);
+    let label = first_row.first().filter(|label| !is_blank(label));
+    let name = if has_labels(header) && label.is_some_and(|label| !is_row_number(label)) {
+        // Labels such as dates may repeat, so an ID makes the safer key.
+        columns.iter().find(|name| name.eq_ignore_ascii_case("id")).or(columns.first())
+    } else {
+        columns.get(usize::from(has_labels(header)))
+    };
     // Users will paste the suggested option into a shell, so only suggest a shell-safe name.
-    let first_column = header.get(label_columns(header));
-    first_column.filter(|cell| is_shell_safe(cell)).map_or("NAME", String::as_str)
+    let name = name.filter(|name| is_shell_safe(name)).map_or("NAME", String::as_str);
+
+    let mut advice = format!(
+        ". If these are the names of the columns, choose the key with --key-column {name} (REST: \
+         ?key_column={name})"
+    );
+    if has_labels(header) && name != columns[0] {
+        advice += &format!(", or with --key-column {} for {LABEL_COLUMN}", columns[0]);
+    }
+    advice + ". Otherwise add the first line key,value"
 }
 
 /// Splits a line at whichever separator yields the most cells.
 fn split_with_best_separator(line: &[u8]) -> Vec<String> {
-    let candidates = SEPARATORS.iter().map(|separator| split_cells(line, *separator));
+    let candidates = SEPARATORS.iter().map(|separator| Row::read(line, *separator, true).cells);
     candidates.max_by_key(Vec::len).unwrap_or_default()
 }
 
@@ -422,20 +400,15 @@ fn is_group_heading(row: &[String], next_row: &[String]) -> bool {
     let names: BTreeSet<_> =
         row.iter().map(|cell| cell.trim()).filter(|name| !name.is_empty()).collect();
 
-    let has_text =
-        |row: &[String], i: usize| row.get(i).is_some_and(|cell| !cell.trim().is_empty());
-    let used_columns =
-        (label_columns(row)..next_row.len()).filter(|&i| has_text(row, i) || has_text(next_row, i));
+    let has_text = |row: &[String], i: usize| row.get(i).is_some_and(|cell| !is_blank(cell));
+    let used_columns = (usize::from(has_labels(row))..next_row.len())
+        .filter(|&i| has_text(row, i) || has_text(next_row, i));
     names.len() < used_columns.count()
 }
 
 fn is_shell_safe(name: &str) -> bool {
     (1..=EXCERPT_CHARS_MAX).contains(&name.len())
         && name.chars().all(|c| c.is_alphanumeric() || c == '_')
-}
-
-pub(in crate::http::export_import) fn bad_header(reason: String) -> Problem {
-    Problem::bad_fields(vec![BadParameter { name: "key".into(), reason }])
 }
 
 fn excerpt(text: &str) -> String {
@@ -445,7 +418,6 @@ fn excerpt(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::http::problem::Code;
 
     fn layout(start: &str) -> CsvLayout {
         CsvLayout::detect(start.as_bytes(), true, None).unwrap().unwrap()
@@ -510,14 +482,13 @@ mod tests {
     fn error_names_the_line_and_the_column() {
         let detail = |start: &str| {
             let problem = CsvLayout::detect(start.as_bytes(), true, None).unwrap_err();
-            assert_eq!(problem.code(), Code::BadBody, "{start:?}");
-            problem.detail().to_owned()
+            assert!(matches!(problem, FileError::BadHeader(_)), "{start:?}");
+            problem.detail()
         };
 
         assert!(detail("a,1\nb,2\n").contains("line 1 is \"a,1\". If these are the names"));
         assert!(detail("id;name;email\n").contains("--key-column id "));
         assert!(detail("$(id),name\n").contains("--key-column NAME "));
-        assert!(detail("").ends_with("the body is blank"));
         assert!(detail("\nkey,notes\n").starts_with("notes: unknown column in line 2"));
         assert!(detail("key,Key\n").starts_with("Key: duplicate column name in line 1"));
         assert!(detail("a,1\nkey,value\n").contains("line 1 above it has several cells"));

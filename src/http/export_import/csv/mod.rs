@@ -8,7 +8,6 @@
 //! different value would be stored under that version. A row with an unclosed quote is also
 //! rejected, because its value would swallow the rest of the body.
 
-mod labels;
 mod layout;
 mod quotes;
 mod width;
@@ -22,12 +21,10 @@ use csv_core::{ReadRecordResult, Reader, ReaderBuilder};
 use serde_json::json;
 
 use a3_types::text::pluralize;
-use labels::LABEL_FIELD;
-pub(super) use layout::{CsvLayout, HEADER_BYTES_MAX, bad_header};
-use layout::{NOT_UTF8, TWO_ROW_HEADER_ADVICE};
+pub(super) use layout::{CsvLayout, HEADER_BYTES_MAX};
+use layout::{NOT_UTF8, TWO_ROW_HEADER_ADVICE, is_row_number};
 
-use super::line::{LineError, LineFields, NumberedLine};
-use super::ndjson::line_too_long_error;
+use super::fields::{LineFields, NumberedLine, RecordError};
 use quotes::{QuoteCheck, QuoteState, SpaceFilter};
 use width::{MeasuredRow, SplitSign, WidthCheck};
 
@@ -235,27 +232,27 @@ impl CsvRowReader {
     }
 
     /// Converts a row to its fields. Returns `None` for a blank row.
-    fn parse_row(&self, row: CsvRow) -> Result<Option<LineFields>, LineError> {
+    fn parse_row(&self, row: CsvRow) -> Result<Option<LineFields>, RecordError> {
         if row.quote_check.has_backslash_escape {
-            return Err(LineError::invalid(
+            return Err(RecordError::invalid(
                 "this row escapes a quote as \\\", but CSV requires \"\"; export the file again \
                  with doubled quotes (in Cassandra: COPY ... WITH ESCAPE = '\"')",
             ));
         }
         if row.quote_check.has_stray_quote {
-            return Err(LineError::invalid(format!(
+            return Err(RecordError::invalid(format!(
                 "this row has a stray quote, so it was rejected along with the next {}; close \
                  the quote, or write it as \"\" inside a quoted cell",
                 pluralize(row.line_breaks, "line")
             )));
         }
         if row.has_unclosed_quote {
-            return Err(LineError::invalid(
+            return Err(RecordError::invalid(
                 "this row has an unclosed quote; the file may be truncated",
             ));
         }
         if row.too_long {
-            return Err(line_too_long_error(self.line_bytes_max));
+            return Err(RecordError::too_long(self.line_bytes_max));
         }
         if row.too_many_cells {
             return Err(self.cell_count_error(row));
@@ -270,7 +267,7 @@ impl CsvRowReader {
         let columns = &self.layout.columns;
         let missing = columns.get(row.cell_count..).unwrap_or_default();
         let is_short =
-            missing.iter().flatten().any(|column| !OPTIONAL_COLUMNS.contains(&column.as_ref()));
+            missing.iter().flatten().any(|column| !OPTIONAL_COLUMNS.contains(&column.as_str()));
         if last_used >= columns.len() || is_short {
             return Err(self.cell_count_error(row));
         }
@@ -287,16 +284,27 @@ impl CsvRowReader {
         &self,
         row: CsvRow,
         index: usize,
-    ) -> Result<Option<(&str, &str)>, LineError> {
+    ) -> Result<Option<(&str, &str)>, RecordError> {
         let cell = self.cell(row, index);
         match (self.layout.columns[index].as_deref(), std::str::from_utf8(cell)) {
+            // An empty first column may be just the margin of a spreadsheet.
+            _ if index == 0 && self.layout.has_labels && cell.trim_ascii().is_empty() => Ok(None),
             (Some(column), Ok(text)) => Ok(Some((column, text))),
-            (Some(column), Err(_)) => Err(LineError::invalid(format!(
+            // The columns of a table cannot be encoded in base64.
+            (Some(column), Err(_)) if self.layout.key_columns.is_some() => {
+                Err(RecordError::invalid(format!("{column}: {NOT_UTF8}")))
+            }
+            (Some(column), Err(_)) => Err(RecordError::invalid(format!(
                 "{column}: {NOT_UTF8}, or use key_base64 or value_base64"
             ))),
-            // pandas and R write row labels into an unnamed first column.
-            (None, _) if index == 0 || cell.is_empty() => Ok(None),
-            (None, _) => Err(LineError::invalid(format!(
+            (None, _) if cell.is_empty() => Ok(None),
+            (None, Ok(label)) if index == 0 && is_row_number(label) => Ok(None),
+            (None, _) if index == 0 => Err(RecordError::invalid(
+                "the unnamed first column has a label that is not a row number; remove the column \
+                 (in pandas: index=False; in R: row.names=FALSE), or store whole rows as JSON with \
+                 --key-column key (REST: ?key_column=key)",
+            )),
+            (None, _) => Err(RecordError::invalid(format!(
                 "cell {} has text, but its column has no name. {TWO_ROW_HEADER_ADVICE}",
                 index + 1
             ))),
@@ -304,15 +312,8 @@ impl CsvRowReader {
     }
 
     /// Formats a row of an arbitrary table as a JSON object, preserving the column order.
-    fn row_to_json(&self, row: CsvRow) -> Result<String, LineError> {
+    fn row_to_json(&self, row: CsvRow) -> Result<String, RecordError> {
         let mut pairs = Vec::new();
-        let label = self.cell(row, 0);
-        if self.layout.keeps_labels && labels::is_data(label) {
-            let label = std::str::from_utf8(label)
-                .map_err(|_| LineError::invalid(format!("{LABEL_FIELD}: {NOT_UTF8}")))?;
-            pairs.push(format!("{}:{}", json!(LABEL_FIELD), json!(label)));
-        }
-
         for index in 0..self.layout.columns.len() {
             if let Some((column, text)) = self.column_name_and_text(row, index)? {
                 pairs.push(format!("{}:{}", json!(column), json!(text)));
@@ -322,7 +323,7 @@ impl CsvRowReader {
     }
 
     /// Converts a row that uses the standard columns, such as `key` and `value`.
-    fn row_to_fields(&self, row: CsvRow) -> Result<LineFields, LineError> {
+    fn row_to_fields(&self, row: CsvRow) -> Result<LineFields, RecordError> {
         let columns = &self.layout.columns;
         let mut fields = LineFields::default();
         for index in 0..columns.len() {
@@ -344,7 +345,7 @@ impl CsvRowReader {
         // the row is complete.
         if fields.version.is_some() {
             if self.is_finished && fields.checksum.is_none() {
-                return Err(LineError::invalid(
+                return Err(RecordError::invalid(
                     "the last row does not end with a newline; the file may be truncated",
                 ));
             }
@@ -355,14 +356,14 @@ impl CsvRowReader {
         Ok(fields)
     }
 
-    fn cell_count_error(&self, row: CsvRow) -> LineError {
+    fn cell_count_error(&self, row: CsvRow) -> RecordError {
         let cells = if row.too_many_cells {
             format!("more than {CELLS_MAX}")
         } else {
             row.cell_count.to_string()
         };
         let columns = pluralize(self.layout.columns.len(), "column");
-        LineError::invalid(format!("the header has {columns}, but the row has {cells}"))
+        RecordError::invalid(format!("the header has {columns}, but the row has {cells}"))
     }
 }
 
@@ -377,7 +378,7 @@ fn count_line_breaks(mut previous: Option<u8>, bytes: &[u8]) -> u64 {
     count
 }
 
-fn set_field(fields: &mut LineFields, column: &str, text: &str) -> Result<(), LineError> {
+fn set_field(fields: &mut LineFields, column: &str, text: &str) -> Result<(), RecordError> {
     let value = || Some(text.to_owned());
     match column {
         "key" => fields.key = value(),
@@ -391,7 +392,7 @@ fn set_field(fields: &mut LineFields, column: &str, text: &str) -> Result<(), Li
         "checksum" => fields.checksum = value(),
         "expires_at_ms" => {
             let number = text.parse().map_err(|_| {
-                LineError::invalid(
+                RecordError::invalid(
                     "expires_at_ms: must be a whole number of milliseconds since 1970; a \
                      spreadsheet may have reformatted the number",
                 )
@@ -402,7 +403,7 @@ fn set_field(fields: &mut LineFields, column: &str, text: &str) -> Result<(), Li
             // The only remaining column is `deleted`. Ignore case, because spreadsheets write TRUE.
             let flag = text.to_ascii_lowercase().parse();
             fields.deleted =
-                flag.map_err(|_| LineError::invalid("deleted: must be true or false"))?;
+                flag.map_err(|_| RecordError::invalid("deleted: must be true or false"))?;
         }
     }
     Ok(())

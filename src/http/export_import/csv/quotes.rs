@@ -71,6 +71,17 @@ impl QuoteCheck {
     }
 }
 
+/// Whether a quote in `row` was left open, and swallowed the lines up to the next quoted cell.
+pub(super) fn has_stray_quote(row: &[u8], separator: u8) -> bool {
+    let mut state = QuoteState::default();
+    let mut check = QuoteCheck::default();
+    for &byte in row {
+        check.inspect(state, byte, separator);
+        state = state.next(byte, separator);
+    }
+    check.has_stray_quote
+}
+
 /// Removes the spaces between separators and cells.
 ///
 /// All spaces before an opening quote are removed, because `csv_core` would otherwise treat the

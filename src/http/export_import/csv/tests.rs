@@ -3,15 +3,15 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::http::export_import::key_columns::KEY_COLUMNS;
-use crate::http::export_import::recognition::BodyRecordReader;
-use crate::http::problem::{Code, Problem};
+use crate::http::export_import::fields::FileError;
+use crate::http::export_import::key_columns::KeyColumns;
+use crate::http::export_import::recognition::{BodyRecordReader, ReadOptions};
 
 type ParsedRows = Vec<(u64, Result<[Option<String>; 3], String>)>;
 
 /// Parses `body` in chunks of the given size, and returns each row's key, value and version.
-fn parse_rows(body: &[u8], chunk: usize, line_bytes_max: usize) -> Result<ParsedRows, Code> {
-    let layout = CsvLayout::detect(body, true, None).map_err(|problem| problem.code())?.unwrap();
+fn parse_rows(body: &[u8], chunk: usize, line_bytes_max: usize) -> Result<ParsedRows, FileError> {
+    let layout = CsvLayout::detect(body, true, None)?.unwrap();
     let (header, body) = body.split_at(layout.header_bytes);
     let header = Bytes::copy_from_slice(header);
     let mut rows = CsvRowReader::new(layout, header, line_bytes_max);
@@ -36,7 +36,7 @@ fn parse_rows(body: &[u8], chunk: usize, line_bytes_max: usize) -> Result<Parsed
 }
 
 /// Returns the fields of the first row.
-fn first_row(body: &[u8]) -> Result<LineFields, LineError> {
+fn first_row(body: &[u8]) -> Result<LineFields, RecordError> {
     let layout = CsvLayout::detect(body, true, None).unwrap().unwrap();
     CsvRowReader::new(layout, Bytes::copy_from_slice(body), 1000).next_row(true).unwrap().1
 }
@@ -172,7 +172,7 @@ fn cells_that_would_be_lost_are_refused() {
 #[test]
 fn header_must_be_utf8_but_a_title_need_not() {
     let detect = |body: &[u8], key_column: &str| {
-        let key_columns = KEY_COLUMNS.read(key_column.as_bytes()).unwrap();
+        let key_columns = KeyColumns::parse(key_column.as_bytes()).unwrap();
         CsvLayout::detect(body, true, Some(&key_columns))
     };
 
@@ -273,7 +273,7 @@ fn table_rows(body: &str) -> Vec<(u64, String)> {
 
 fn rows_with_key(body: &str, key_column: &str) -> Vec<(u64, String)> {
     let body = Bytes::copy_from_slice(body.as_bytes());
-    let key_columns = KEY_COLUMNS.read(key_column.as_bytes()).unwrap();
+    let key_columns = KeyColumns::parse(key_column.as_bytes()).unwrap();
     let layout = CsvLayout::detect(&body, true, Some(&key_columns)).unwrap().unwrap();
     for length in 0..body.len() {
         let early = CsvLayout::detect(&body[..length], false, Some(&key_columns)).unwrap();
@@ -286,24 +286,24 @@ fn rows_with_key(body: &str, key_column: &str) -> Vec<(u64, String)> {
 }
 
 #[test]
-fn row_numbers_of_pandas_and_r_are_ignored() {
-    let pandas = ",id,name\n0,7,Ada\n";
-    assert_eq!(table_rows(pandas), [(2, r#"{"id":"7","name":"Ada"}"#.to_owned())]);
-
-    let problem = CsvLayout::detect(pandas.as_bytes(), true, None).unwrap_err();
-    assert!(problem.detail().contains("--key-column id "), "{}", problem.detail());
-
+fn file_of_keys_and_values_ignores_row_numbers_but_refuses_other_labels() {
     let r = b"\"\",\"key\",\"value\"\n\"1\",\"a\",5\n";
     assert_eq!(parse_rows(r, 1, 1000), Ok(vec![(2, cells(["a", "5", "-"]))]));
+    assert!(first_row(b",key,value\n1e+05,a,5\n").is_ok());
+
+    for label in [&b"Ada"[..], b"2026-05-03", b"Nan", b"Z\xfcrich"] {
+        let error = first_row(&[b",key,value\n", label, b",a,5\n"].concat()).unwrap_err();
+        assert!(error.detail.contains("not a row number"), "{error:?}");
+    }
 }
 
 #[test]
-fn table_keeps_row_labels_that_are_data() {
+fn table_keeps_its_row_labels() {
     for (body, key_column, expected) in [
         (",id\n2026-05-03,7\n", "id", r#"{"index":"2026-05-03","id":"7"}"#),
         (",id\n,7\n", "id", r#"{"id":"7"}"#),
-        (",id\n1e+05,7\n", "id", r#"{"id":"7"}"#),
-        (",id,Index\nAda,7,8\n", "id", r#"{"id":"7","Index":"8"}"#),
+        (",id\n01067,7\n", "id", r#"{"index":"01067","id":"7"}"#),
+        (",id,Index\nAda,7,8\n", "id", r#"{"level_0":"Ada","id":"7","Index":"8"}"#),
         ("\"\",\"age\"\n\"Ada\",36\n", "index", r#"{"index":"Ada","age":"36"}"#),
         (",age\n0,36\n", "index,age", r#"{"index":"0","age":"36"}"#),
         (",Title\nindex,age\n1,36\n", "index", r#"{"index":"1","age":"36"}"#),
@@ -314,6 +314,9 @@ fn table_keeps_row_labels_that_are_data() {
 
     let problem = CsvLayout::detect(b",age,city\nAda,36,Fes\n", true, None).unwrap_err();
     assert!(problem.detail().contains("--key-column index "), "{}", problem.detail());
+
+    let problem = CsvLayout::detect(b",id,name\n0,7,Ada\n", true, None).unwrap_err();
+    assert!(problem.detail().contains("--key-column id "), "{}", problem.detail());
 
     let problem = CsvLayout::detect(b",id,total\n2026-05-03,7,12\n", true, None).unwrap_err();
     assert!(problem.detail().contains("--key-column id "), "{}", problem.detail());
@@ -337,9 +340,10 @@ fn import(
     body: &str,
     key_column: Option<&str>,
     chunk_sizes: &[usize],
-) -> Result<Vec<NumberedLine>, Problem> {
-    let key_columns = key_column.map(|name| KEY_COLUMNS.read(name.as_bytes()).unwrap());
-    let mut reader = BodyRecordReader::new(None, usize::MAX).with_key_columns(key_columns);
+) -> Result<Vec<NumberedLine>, FileError> {
+    let key_columns = key_column.map(|name| KeyColumns::parse(name.as_bytes()).unwrap());
+    let mut reader =
+        BodyRecordReader::new(ReadOptions { key_columns, ..ReadOptions::default() }, usize::MAX);
     let mut rest = Bytes::copy_from_slice(body.as_bytes());
 
     let mut records = Vec::new();
@@ -369,28 +373,27 @@ fn stray_quote_that_swallows_rows_is_rejected() {
 
 #[test]
 fn stray_quote_in_the_header_swallows_no_rows() {
-    let rows = import("id,\"name\n1,a\n2,\"b\"\n3,c\n", Some("id"), &[1]).unwrap();
+    let error = import("id,\"name\n1,a\n2,\"b\"\n3,c\n", Some("id"), &[1]).unwrap_err();
 
-    assert_eq!(rows.len(), 3);
-    assert!(rows.iter().all(|(_, row)| row.is_err()), "{rows:?}");
+    assert!(error.detail().contains("unclosed quote"), "{error:?}");
 }
 
 #[test]
-fn notice_and_error_say_how_to_keep_numeric_labels() {
+fn notice_and_error_name_the_column_of_labels() {
     let body = b",total\n2026,12\n";
-    let key_columns = KEY_COLUMNS.read(b"total").unwrap();
+    let key_columns = KeyColumns::parse(b"total").unwrap();
 
     let layout = CsvLayout::detect(body, true, Some(&key_columns)).unwrap().unwrap();
     let problem = CsvLayout::detect(body, true, None).unwrap_err();
 
-    assert!(layout.describe("UTF-8").contains("--key-column index"));
+    assert!(layout.describe("UTF-8").ends_with("is kept as \"index\""));
     assert!(problem.detail().contains("--key-column index"), "{}", problem.detail());
 }
 
 #[test]
 fn label_that_would_be_stored_must_be_utf8() {
     let body = Bytes::from_static(b",id\nZ\xfcrich,1\nBern,2\n");
-    let key_columns = KEY_COLUMNS.read(b"id").unwrap();
+    let key_columns = KeyColumns::parse(b"id").unwrap();
     let layout = CsvLayout::detect(&body, true, Some(&key_columns)).unwrap().unwrap();
 
     let mut rows = CsvRowReader::new(layout, body, 1000);

@@ -8,7 +8,7 @@
 
 use std::collections::VecDeque;
 
-use crate::http::export_import::line::{LineError, NumberedLine};
+use crate::http::export_import::fields::{NumberedLine, RecordError};
 
 const SAMPLE_ROWS_MAX: usize = 20;
 /// The sample is complete once its cells add up to this size.
@@ -99,7 +99,7 @@ impl WidthCheck {
             return Some((number, fields));
         }
 
-        let error = LineError::invalid(format!(
+        let error = RecordError::invalid(format!(
             "the header has {} columns, but the row has {cells}; put quotes around a cell that \
              contains the separator, or remove the separator at the end of the row",
             self.columns

@@ -1,330 +1,242 @@
-//! Incrementally splits JSON into records, for input that does not have one record per line: an
-//! array, pretty-printed objects, or an etcd response.
+//! Reads JSON records incrementally: one per line or indented, in an array, or in an etcd response.
 //!
-//! Invariant: at most one record is buffered. An oversized record is reported and skipped.
+//! [`partial`] finds the end of each record, and [`record`] parses it.
+//!
+//! Invariants:
+//! - A nested object is not a record, and a broken line of JSON lines costs only itself. Lines that
+//!   fit both readings are rejected together.
+//! - At most `line_bytes_max` of a record is buffered. A longer one is reported and skipped.
 
-use bytes::Bytes;
+mod partial;
+mod record;
 
-pub(super) mod record;
+#[cfg(test)]
+mod tests;
 
-use record::parse_record;
+use std::collections::VecDeque;
 
+use serde::de::IgnoredAny;
+
+use super::fields::{LineFields, NumberedLine, RecordError};
 use super::key_columns::KeyColumns;
-use super::line::{LineError, NumberedLine};
-use super::ndjson::line_too_long_error;
+use partial::{LOOKAHEAD_BYTES, PartialRecord, Position};
+use record::EtcdResponse;
 
-#[derive(Debug)]
+const ETCD_JSON: &str = "JSON of etcd";
+
+#[derive(Debug, Default)]
 pub(super) struct JsonRecordReader {
-    /// Whether the records are in an array inside an object. The rest of that object is skipped.
-    has_wrapper: bool,
     line_bytes_max: usize,
-    input: Bytes,
-    /// The part of the current record that arrived in earlier chunks.
-    record: Vec<u8>,
-    too_long: bool,
-    /// The line on which the current record starts.
-    first_line: u64,
-    line_number: u64,
-    scanner: JsonScanner,
-    wrapper: EtcdMoreFlagScanner,
     key_columns: Option<KeyColumns>,
-}
-
-/// Scans the object around etcd's records for `"more": true`, which means that etcd left out some
-/// keys. If a file contains several pages of results, only the last page's flag counts.
-#[derive(Clone, Copy, Debug, Default)]
-struct EtcdMoreFlagScanner {
-    /// The number of open braces.
-    depth: usize,
-    /// How many bytes of [`Self::MORE_FLAG`] have matched so far.
-    matched_bytes: usize,
-    has_more: bool,
-}
-
-impl EtcdMoreFlagScanner {
-    const MORE_FLAG: &[u8] = b"\"more\":true";
-
-    fn scan_byte(&mut self, byte: u8) {
-        match byte {
-            b' ' | b'\t' | b'\r' | b'\n' => return,
-            b'{' => {
-                // A new top-level object is a new page of results, so forget the previous page's
-                // `more` flag.
-                if self.depth == 0 {
-                    self.has_more = false;
-                }
-                self.depth += 1;
-            }
-            b'}' => self.depth = self.depth.saturating_sub(1),
-            _ => {}
-        }
-
-        let extends_match = Self::MORE_FLAG.get(self.matched_bytes) == Some(&byte);
-        self.matched_bytes =
-            if extends_match { self.matched_bytes + 1 } else { usize::from(byte == b'"') };
-        self.has_more |= self.matched_bytes == Self::MORE_FLAG.len();
-    }
-}
-
-/// Tracks just enough JSON syntax to find the boundaries between records.
-#[derive(Clone, Copy, Debug, Default)]
-struct JsonScanner {
+    input: VecDeque<u8>,
+    /// How many bytes at the front of `input` are being read for the second time.
+    reread_bytes: usize,
+    position: Position,
     in_array: bool,
-    in_record: bool,
-    in_string: bool,
-    /// Whether the previous byte started an escape sequence in a string.
-    in_escape: bool,
-    /// The number of open brackets within the record.
-    depth: usize,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum ByteRole {
-    BetweenRecords,
-    InRecord,
-    /// The last byte of a record.
-    EndOfRecord,
-    /// The first byte after a record that has no closing bracket, such as a number.
-    AfterRecord,
-}
-
-impl JsonScanner {
-    fn scan_byte(&mut self, byte: u8, has_wrapper: bool) -> ByteRole {
-        if self.in_string {
-            return self.scan_string_byte(byte);
-        }
-
-        match byte {
-            b'[' if !self.in_record && !self.in_array => self.in_array = true,
-            _ if !self.in_record && !self.in_array && has_wrapper => {}
-            b',' | b']' | b' ' | b'\t' | b'\r' | b'\n' if self.depth == 0 => {
-                if std::mem::take(&mut self.in_record) {
-                    return ByteRole::AfterRecord;
-                }
-                self.in_array &= byte != b']';
-            }
-            _ => {
-                self.in_record = true;
-                self.in_string = byte == b'"';
-                match byte {
-                    b'{' | b'[' => self.depth += 1,
-                    b'}' | b']' => return self.close_bracket(),
-                    _ => {}
-                }
-                return ByteRole::InRecord;
-            }
-        }
-        ByteRole::BetweenRecords
-    }
-
-    fn scan_string_byte(&mut self, byte: u8) -> ByteRole {
-        let escaped = std::mem::take(&mut self.in_escape);
-        match byte {
-            b'\\' => self.in_escape = !escaped,
-            // JSON strings cannot span lines. End the string here, so that a missing quote
-            // invalidates only one record.
-            b'\n' => self.in_string = false,
-            b'"' if !escaped => self.in_string = false,
-            _ => {}
-        }
-        ByteRole::InRecord
-    }
-
-    fn close_bracket(&mut self) -> ByteRole {
-        self.depth = self.depth.saturating_sub(1);
-        self.in_record = self.depth > 0;
-        if self.in_record { ByteRole::InRecord } else { ByteRole::EndOfRecord }
-    }
+    record: Option<PartialRecord>,
+    /// The object around the current array, which continues after the array's records.
+    etcd_response: Option<PartialRecord>,
+    /// Whether the last etcd response left out some keys.
+    etcd_has_more: bool,
+    is_truncated: bool,
+    /// Whether the first record had a line to itself.
+    is_json_lines: bool,
+    /// The kind of file, judged by its first record.
+    pub(super) description: Option<&'static str>,
 }
 
 impl JsonRecordReader {
-    pub(super) fn new(has_wrapper: bool, start: Bytes, line_bytes_max: usize) -> Self {
-        Self {
-            has_wrapper,
-            line_bytes_max,
-            input: start,
-            record: Vec::new(),
-            too_long: false,
-            first_line: 1,
-            line_number: 1,
-            scanner: JsonScanner::default(),
-            wrapper: EtcdMoreFlagScanner::default(),
-            key_columns: None,
-        }
-    }
-
     /// If key columns are given, treats each object as a table row.
-    pub(super) fn with_key_columns(self, key_columns: Option<KeyColumns>) -> Self {
-        Self { key_columns, ..self }
+    pub(super) fn new(key_columns: Option<KeyColumns>, line_bytes_max: usize) -> Self {
+        Self { line_bytes_max, key_columns, ..Self::default() }
     }
 
     /// Adds a chunk of the body. All earlier input must have been consumed.
-    pub(super) fn push(&mut self, bytes: Bytes) {
-        self.input = bytes;
+    pub(super) fn push(&mut self, bytes: &[u8]) {
+        self.input = bytes.to_vec().into();
     }
 
     pub(super) fn buffered_bytes(&self) -> usize {
-        self.record.len()
+        self.record.as_ref().map_or(0, |record| record.text.len())
     }
 
     /// Returns the reason why the file looks incomplete, if any. Call this at the end of the body.
     pub(super) fn incomplete_reason(&self) -> Option<&'static str> {
-        if self.scanner.in_array || self.wrapper.depth > 0 {
+        if self.in_array || self.is_truncated {
             return Some("unexpected end of JSON; the file may be truncated");
         }
-        self.wrapper.has_more.then_some(
+        self.etcd_has_more.then_some(
             "etcd returned only some of its keys (\"more\": true); run etcdctl get without --limit",
         )
     }
 
     /// Returns the next record. At the end of the body, a partial record is an error.
     pub(super) fn next_record(&mut self, at_eof: bool) -> Option<NumberedLine> {
-        let input = std::mem::take(&mut self.input);
-        let mut record_start = 0;
-        for (offset, byte) in input.iter().enumerate() {
-            if !self.scanner.in_record {
-                record_start = offset;
-                self.first_line = self.line_number;
+        loop {
+            if !self.scan_to_record_end() {
+                if !at_eof {
+                    return None;
+                }
+                self.end_last_record();
             }
 
-            let role = self.scanner.scan_byte(*byte, self.has_wrapper);
-            if self.has_wrapper && role == ByteRole::BetweenRecords {
-                self.wrapper.scan_byte(*byte);
+            let record = self.record.take()?;
+            if let Some(line) = self.finish(&record) {
+                return Some(line);
+            }
+        }
+    }
+
+    /// Consumes input up to the end of a record. Returns false if the input runs out first.
+    fn scan_to_record_end(&mut self) -> bool {
+        while let Some(&byte) = self.input.front() {
+            if self.record.is_none() {
+                self.scan_between_records(byte);
+            } else if self.end_record_before(byte) {
+                return true;
             }
 
-            // A delimiter after a record stays in the input, and is scanned again on the next call.
-            let end = match role {
-                ByteRole::AfterRecord => offset,
-                _ => offset + 1,
+            self.extend_record(byte);
+            self.input.pop_front();
+            self.position.advance(byte);
+
+            let (input, _) = self.input.as_slices();
+            let text_bytes = match &mut self.record {
+                Some(record) => record.push_string_text(input, self.line_bytes_max),
+                None => 0,
             };
-            self.line_number += u64::from(*byte == b'\n' && role != ByteRole::AfterRecord);
-            if matches!(role, ByteRole::EndOfRecord | ByteRole::AfterRecord) {
-                self.append_to_record(&input[record_start..end]);
-                self.input = input.slice(end..);
-                return Some(self.finish_record());
-            }
+            self.input.drain(..text_bytes);
+            self.reread_bytes = self.reread_bytes.saturating_sub(1 + text_bytes);
         }
-
-        if self.scanner.in_record {
-            self.append_to_record(&input[record_start..]);
-        }
-        if at_eof && std::mem::take(&mut self.scanner.in_record) {
-            self.record.clear();
-            let detail = "the body ends in the middle of this record; the file may be truncated";
-            return Some((self.first_line, Err(LineError::invalid(detail))));
-        }
-        None
+        false
     }
 
-    fn append_to_record(&mut self, bytes: &[u8]) {
-        self.too_long |= self.record.len() + bytes.len() > self.line_bytes_max;
-        if self.too_long {
-            self.record = Vec::new();
+    /// Returns true if the record does not continue with `byte`, or has turned out to be cut short.
+    fn end_record_before(&mut self, byte: u8) -> bool {
+        let Some(record) = &mut self.record else { return false };
+        let has_ended = record.syntax.ends_before(byte, self.in_array, self.is_json_lines);
+        if has_ended || self.in_array {
+            return has_ended;
+        }
+
+        // Looking ahead again from every broken line would take quadratic time.
+        let must_decide = self.reread_bytes > 0 || record.text.len() >= self.line_bytes_max;
+        record.inspect_line_start(byte, self.position);
+        let is_cut_short = record.is_cut_short(if must_decide { 0 } else { LOOKAHEAD_BYTES });
+        if is_cut_short {
+            self.restart();
+        }
+        is_cut_short
+    }
+
+    fn extend_record(&mut self, byte: u8) {
+        let Some(record) = &mut self.record else { return };
+        record.push(byte, self.position, self.line_bytes_max);
+
+        let opens_field = byte == b'[' && record.syntax.depth == 2 && !self.in_array;
+        if opens_field && self.key_columns.is_none() && EtcdResponse::opens_records(&record.text) {
+            self.etcd_response = self.record.take();
+            self.in_array = true;
+        }
+    }
+
+    fn scan_between_records(&mut self, byte: u8) {
+        match byte {
+            b'[' if !self.in_array && !self.is_json_lines => self.in_array = true,
+            b']' if self.in_array => {
+                self.in_array = false;
+                self.record = self.etcd_response.take();
+            }
+            _ if byte == b',' || byte.is_ascii_whitespace() => {}
+            _ => self.record = Some(PartialRecord { start: self.position, ..Default::default() }),
+        }
+    }
+
+    /// Decides whether a record that is open at the end of the body is a line that was cut short,
+    /// or the file is truncated.
+    fn end_last_record(&mut self) {
+        let Some(record) = &self.record else { return };
+
+        // No program starts a field's value on a new line in a file of JSON lines.
+        let precedes_last_line = self.is_json_lines
+            && record.restart.as_ref().is_some_and(|restart| restart.is_field_value);
+        if precedes_last_line || record.is_cut_short(0) {
+            self.restart();
         } else {
-            self.record.extend_from_slice(bytes);
+            self.is_truncated = record.syntax.depth > 0;
         }
     }
 
-    fn finish_record(&mut self) -> NumberedLine {
-        let record = std::mem::take(&mut self.record);
-        if std::mem::take(&mut self.too_long) {
-            return (self.first_line, Err(line_too_long_error(self.line_bytes_max)));
+    /// Ends the record where it was cut short, and returns its later lines to the input.
+    fn restart(&mut self) {
+        let Some(record) = &mut self.record else { return };
+        let Some(restart) = record.restart.take() else { return };
+
+        self.reread_bytes += record.text.len() - restart.offset;
+        for byte in record.text.drain(restart.offset..).rev() {
+            self.input.push_front(byte);
         }
-
-        let fields = match &self.key_columns {
-            Some(columns) => columns.to_record(&record),
-            None => parse_record(&record),
-        };
-        (self.first_line, fields)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::http::problem::Code;
-
-    type ParsedRecords = Vec<(u64, Result<Option<String>, Code>)>;
-
-    /// Parses `body` in chunks of the given size. Returns each record's line number and key, and
-    /// whether the body is incomplete.
-    fn parse(body: &str, has_wrapper: bool, chunk: usize) -> (ParsedRecords, bool) {
-        let mut values = JsonRecordReader::new(has_wrapper, Bytes::new(), 100);
-        let mut parsed = Vec::new();
-        let mut take = |values: &mut JsonRecordReader, at_eof| {
-            while let Some((number, record)) = values.next_record(at_eof) {
-                let key = record.map(|fields| fields.key.or(fields.key_base64));
-                parsed.push((number, key.map_err(|error| error.code)));
-            }
-        };
-
-        for chunk in body.as_bytes().chunks(chunk) {
-            values.push(Bytes::copy_from_slice(chunk));
-            take(&mut values, false);
-            assert!(values.buffered_bytes() <= 100, "at most one record is buffered");
-        }
-        take(&mut values, true);
-        (parsed, values.incomplete_reason().is_some())
+        self.position = restart.position;
+        record.end = restart.record_end;
     }
 
-    fn key(key: &str) -> Result<Option<String>, Code> {
-        Ok(Some(key.to_owned()))
-    }
-
-    #[test]
-    fn records_are_found_in_arrays_and_over_several_lines() {
-        let a = "{\n  \"key\": \"a\",\n  \"value\": \"}]\\\\\\\"\"\n}";
-        let b = r#"{"key":"b","value":{"x":[1,{}]}}"#;
-        let long = format!("{{\"key\":\"{}\"}}", "x".repeat(100));
-
-        for (body, lines) in [
-            (format!("{a}\n{b}"), [1, 5]),
-            (format!("{a}{b}"), [1, 4]),
-            (format!("[{a},{b}]"), [1, 4]),
-            (format!("\n[\n{a} ,\n{b}\n]\n"), [3, 7]),
-            (format!("[{a}]\n[{b}]\n[]"), [1, 5]),
-        ] {
-            for chunk in [1, 2, 7, 1000] {
-                let expected = vec![(lines[0], key("a")), (lines[1], key("b"))];
-                assert_eq!(parse(&body, false, chunk), (expected, false), "{body}");
-            }
+    /// Parses a record whose end has been found. Returns `None` for what remains of an etcd
+    /// response without its records.
+    fn finish(&mut self, record: &PartialRecord) -> Option<NumberedLine> {
+        let first_line = record.start.line_breaks + 1;
+        let last_line = record.end.line_breaks + 1;
+        let text = record.text.trim_ascii_end();
+        if self.description.is_none() {
+            let ends_line = !self.position.is_past_indent
+                || self.input.front().is_none_or(|byte| *byte == b'\n');
+            self.is_json_lines =
+                !self.in_array && first_line == last_line && ends_line && !text.ends_with(b",");
         }
 
-        let mixed = format!("[{long}, 1, \"a,b\", {{\"kez\":1}}, {b}, {{\"key\":");
-        for chunk in [1, 3, 1000] {
-            let (parsed, is_incomplete) = parse(&mixed, false, chunk);
-            let bad = || (1, Err(Code::BadLine));
-            let expected = [(1, Err(Code::LineTooLong)), bad(), bad(), bad(), (1, key("b")), bad()];
-            assert_eq!((&parsed[..], is_incomplete), (&expected[..], true), "pieces of {chunk}");
+        let text = text.strip_suffix(b",").unwrap_or(text);
+        let mut fields = self.parse(record, text);
+        if fields.is_err()
+            && self.key_columns.is_none()
+            && let Some(response) = EtcdResponse::parse(text)
+        {
+            self.etcd_has_more = response.more;
+            self.description.get_or_insert(ETCD_JSON);
+            return None;
+        }
+        self.description = self.description.or_else(|| Some(self.describe(text)));
+
+        // A broken record may have swallowed others, so say how far it reaches.
+        if let Err(error) = &mut fields
+            && first_line < last_line
+            && serde_json::from_slice::<IgnoredAny>(text).is_err()
+        {
+            error.detail += &format!("; lines {first_line} to {last_line} were read as one record");
+        }
+        Some((first_line, fields))
+    }
+
+    fn parse(&self, record: &PartialRecord, text: &[u8]) -> Result<LineFields, RecordError> {
+        match &self.key_columns {
+            _ if record.is_too_long => Err(RecordError::too_long(self.line_bytes_max)),
+            _ if self.is_truncated => Err(RecordError::invalid(
+                "the body ends in the middle of this record; the file may be truncated",
+            )),
+            Some(columns) => columns.to_record(text),
+            None if self.etcd_response.is_some() => record::parse_etcd_record(text),
+            None if self.is_json_lines => record::parse_line(text),
+            None => record::parse_record(text),
         }
     }
 
-    #[test]
-    fn missing_quote_affects_one_record() {
-        let body = "[{\"key\": \"a},\n{\"key\": \"b\"}\n},\n{\"key\": \"c\"}]";
-        let (parsed, is_incomplete) = parse(body, false, 5);
-        assert_eq!(
-            (&parsed[..], is_incomplete),
-            (&[(1, Err(Code::BadLine)), (4, key("c"))][..], false)
-        );
-    }
-
-    #[test]
-    fn records_of_etcd_are_within_an_object() {
-        let page = r#"{"header":{"revision":9},"kvs":[{"key":"YQ==","mod_revision":3}],"count":1}"#;
-        for chunk in [1, 5, 1000] {
-            let expected = vec![(1, key("YQ==")), (2, key("YQ=="))];
-            assert_eq!(parse(&format!("{page}\n{page}\n"), true, chunk), (expected, false));
-        }
-
-        assert_eq!(parse(r#"{"header":{"revision":9}}"#, true, 4), (vec![], false));
-        assert!(parse(&page[..60], true, 9).1, "the array has no end");
-        assert!(parse(&page[..page.len() - 1], true, 9).1, "the response has no end");
-
-        let first = page.replace("\"count", "\"more\" : true,\"count");
-        for chunk in [1, 1000] {
-            assert!(parse(&first, true, chunk).1, "etcd has more keys");
-            assert!(!parse(&format!("{first}{page}"), true, chunk).1, "the last page follows");
+    fn describe(&self, first_record: &[u8]) -> &'static str {
+        if self.etcd_response.is_some() {
+            ETCD_JSON
+        } else if self.is_json_lines {
+            "JSON lines"
+        } else if self.key_columns.is_none() && record::is_consul_record(first_record) {
+            "JSON of Consul"
+        } else {
+            "JSON"
         }
     }
 }

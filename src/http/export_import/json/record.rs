@@ -1,11 +1,14 @@
 //! Parses a JSON record from `a3 export`, `consul kv export` or `etcdctl get`.
 
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-use crate::http::export_import::line::{LineError, LineFields};
-use crate::http::request::parameter::BASE64;
+use crate::http::export_import::fields::{LineFields, RecordError};
 
+/// An upper bound on the text before the records of an etcd response.
+const ETCD_HEAD_BYTES_MAX: usize = 1024;
 /// The error for an object that has unknown fields and no key.
 const MISSING_KEY_ERROR: &str = "the object has no \"key\". To store each field under its name, \
     run `jq -c 'to_entries[]' FILE | a3 import` (jq before 1.7 rounds large integers). To store \
@@ -33,11 +36,56 @@ struct EtcdRecord {
     lease: Option<IgnoredAny>,
 }
 
+/// The output of `etcdctl get -w json`, without the records in `kvs`.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(super) struct EtcdResponse {
+    header: Option<EtcdHeader>,
+    kvs: Option<[IgnoredAny; 0]>,
+    #[serde(rename = "count")]
+    _count: Option<IgnoredAny>,
+    /// Whether etcd left out some keys.
+    #[serde(default)]
+    pub(super) more: bool,
+}
+
+#[derive(Deserialize)]
+struct EtcdHeader {
+    cluster_id: Option<IgnoredAny>,
+}
+
+impl EtcdResponse {
+    pub(super) fn parse(text: &[u8]) -> Option<Self> {
+        let response: Self = serde_json::from_slice(text).ok()?;
+
+        // Other files may also have a `header` or a `count`, so look for a field only etcd uses.
+        let cluster_id = response.header.as_ref().and_then(|header| header.cluster_id);
+        let is_from_etcd = cluster_id.is_some() || response.kvs.is_some();
+        (is_object(text) && is_from_etcd).then_some(response)
+    }
+
+    /// Whether `head` is a response up to the bracket that opens its records.
+    pub(super) fn opens_records(head: &[u8]) -> bool {
+        head.len() <= ETCD_HEAD_BYTES_MAX
+            && Self::parse(&[head, b"]}"].concat()).is_some_and(|response| response.kvs.is_some())
+    }
+}
+
+pub(super) fn is_consul_record(text: &[u8]) -> bool {
+    serde_json::from_slice::<ConsulRecord>(text).is_ok()
+}
+
+/// Parses a record within an etcd response.
+pub(super) fn parse_etcd_record(text: &[u8]) -> Result<LineFields, RecordError> {
+    let record = serde_json::from_slice::<EtcdRecord>(text);
+    record.map_err(|error| RecordError::invalid(explain_error(&error, text)))?.into_fields()
+}
+
 /// Parses one record in the a3, Consul or etcd format.
 ///
 /// # Errors
 /// Fails if the record matches none of them.
-pub(super) fn parse_record(text: &[u8]) -> Result<LineFields, LineError> {
+pub(super) fn parse_record(text: &[u8]) -> Result<LineFields, RecordError> {
     let error = match parse_line(text) {
         Ok(fields) => return Ok(fields),
         Err(error) => error,
@@ -61,11 +109,11 @@ pub(super) fn parse_record(text: &[u8]) -> Result<LineFields, LineError> {
 ///
 /// # Errors
 /// Fails if the line is not a valid record.
-pub(in crate::http::export_import) fn parse_line(text: &[u8]) -> Result<LineFields, LineError> {
+pub(super) fn parse_line(text: &[u8]) -> Result<LineFields, RecordError> {
     if !is_object(text) {
-        return Err(LineError::invalid("the line is not a JSON object"));
+        return Err(RecordError::invalid("the line is not a JSON object"));
     }
-    serde_json::from_slice(text).map_err(|error| LineError::invalid(explain_error(&error, text)))
+    serde_json::from_slice(text).map_err(|error| RecordError::invalid(explain_error(&error, text)))
 }
 
 /// Rewrites a serde error into advice for someone who is importing a file.
@@ -101,10 +149,10 @@ fn is_object(text: &[u8]) -> bool {
 }
 
 impl ConsulRecord {
-    fn into_fields(self) -> Result<LineFields, LineError> {
+    fn into_fields(self) -> Result<LineFields, RecordError> {
         if self.flags != 0 {
             let detail = "flags: a3 does not store flags; set them to 0 to import only the value";
-            return Err(LineError { key: Some(self.key), ..LineError::invalid(detail) });
+            return Err(RecordError { key: Some(self.key), ..RecordError::invalid(detail) });
         }
         let value_base64 = Some(self.value.unwrap_or_default());
         Ok(LineFields { key: Some(self.key), value_base64, ..LineFields::default() })
@@ -112,14 +160,14 @@ impl ConsulRecord {
 }
 
 impl EtcdRecord {
-    fn into_fields(self) -> Result<LineFields, LineError> {
+    fn into_fields(self) -> Result<LineFields, RecordError> {
         if self.lease.is_some() {
-            let key = BASE64.read(self.key.as_bytes()).ok();
+            let key = BASE64_STANDARD.decode(&self.key).ok();
             let detail = "lease: the file does not include the lease's expiration time; write the \
                  key with a ttl";
-            return Err(LineError {
+            return Err(RecordError {
                 key: key.map(|key| String::from_utf8_lossy(&key).into_owned()),
-                ..LineError::invalid(detail)
+                ..RecordError::invalid(detail)
             });
         }
 
