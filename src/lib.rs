@@ -18,10 +18,11 @@
 //! ```
 //!
 //! Each layer is a directory in `src/` and may use the layers below it. Only `server` connects
-//! `storage`, `mesh` and `node`. Four more modules support the layers: [`config`] defines the
+//! `storage`, `mesh` and `node`. Five more modules support the layers: [`config`] defines the
 //! settings, [`rest`] defines the JSON documents that `http` writes and `cli` reads, [`system`]
-//! provides the real clock, randomness and tasks, and [`security`] manages the cluster's CA and
-//! certificates. The [`a3_timeline`] crate records and draws what happens to each key in `a3 dev`.
+//! provides the real clock, randomness and tasks, [`security`] manages the cluster's CA and
+//! certificates, and `formats` parses the CSV and JSON files that `http` imports.
+//! The [`a3_timeline`] crate records and draws what happens to each key in `a3 dev`.
 //!
 //! # Reading order
 //!
@@ -54,7 +55,7 @@
 //!   `console/keys.js` list the levels.
 //! - **A column of a record:** `types/record.rs`, `storage/tables/row.rs`, a migration in
 //!   `storage/schema/` (listed in `storage/database/schema.rs`), and `mesh/wire/record.rs` with
-//!   `proto/`. For exports, see `http/export_import/` and `storage/backup/export.rs`.
+//!   `proto/`. For exports, see `http/export_import/`, `formats/` and `storage/backup/export.rs`.
 //! - **A call between nodes:** `PeerRequest` in `types/messages/peer.rs`, `proto/`, `mesh/wire/`,
 //!   `mesh/calls.rs`, `mesh/server.rs`, and `handle` in `node/lib.rs`. The compiler will point out
 //!   the rest. If all members must support the call, add a level in `types/topology/features.rs`.
@@ -63,6 +64,7 @@
 
 pub mod cli;
 pub mod config;
+mod formats;
 pub mod http;
 pub mod mesh;
 pub mod rest;

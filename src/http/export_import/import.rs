@@ -28,15 +28,13 @@ use futures_util::stream;
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
-use super::fields::{FileError, NumberedLine};
-use super::key_columns::KeyColumns;
 use super::line::{LineError, ParsedLine};
 use super::long_line::LongLineMemory;
-use super::recognition::{BodyRecordReader, ReadOptions};
 use super::result::ImportTally;
 use super::{
     FORM, FORMAT, LINE_BYTES_MAX, TransferFormat, declared_format, line_bytes_max, media_type,
 };
+use crate::formats::{BodyRecordReader, FileError, KeyColumns, NumberedLine, ReadOptions};
 use crate::http::problem::{Code, Problem};
 use crate::http::request::parameter::{FLAG, PREFIX, ParameterKind, pattern_schema};
 use crate::http::request::query::parameters;

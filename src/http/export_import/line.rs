@@ -5,7 +5,7 @@ use a3_types::limits::{TTL_MS_MAX, VALUE_BYTES_CEILING};
 use a3_types::{Content, Hlc, Key, NewContent, Record, Version};
 use bytes::Bytes;
 
-use super::fields::{LineFields, RecordError};
+use crate::formats::{LineFields, RecordError};
 use crate::http::problem::{Code, Problem};
 use crate::http::request::body::BodyBudget;
 use crate::http::request::key;

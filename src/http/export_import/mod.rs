@@ -1,23 +1,13 @@
 //! `/export` streams out all records, one per line, and `/import` reads them back in.
 //!
 //! Both support newline-delimited JSON (NDJSON) and CSV. [`export`] pages through a listing, and
-//! [`writer`] formats each record. [`import`] reads a body of any length without buffering it, and
-//! [`line`] turns each line back into a record.
-//!
-//! Imports also accept files from other tools. [`recognition`] detects the format, [`encoding`]
-//! converts the text to UTF-8, [`csv`] and [`json`] parse it, and [`key_columns`]
-//! turns the rows of an arbitrary table into records.
+//! [`writer`] formats each record. [`import`] streams a body of any length through the parsers in
+//! [`crate::formats`], and [`line`] turns each line back into a record.
 
-mod csv;
-mod encoding;
 mod export;
-mod fields;
 mod import;
-mod json;
-mod key_columns;
 mod line;
 mod long_line;
-mod recognition;
 mod result;
 mod writer;
 
@@ -32,9 +22,9 @@ use axum::http::{HeaderMap, HeaderValue};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
-use self::recognition::TransferFormat;
 use super::ApiState;
 use super::request::parameter::{ParameterKind, string_enum};
+use crate::formats::TransferFormat;
 
 pub(super) use import::IMPORTS_MAX;
 

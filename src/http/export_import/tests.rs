@@ -10,11 +10,10 @@ use a3_types::{
 use bytes::Bytes;
 use proptest::prelude::*;
 
-use super::fields::NumberedLine;
 use super::line::{LineError, ParsedLine};
-use super::recognition::{BodyRecordReader, ReadOptions};
 use super::writer::{CSV_HEADER, write_csv_row};
 use super::*;
+use crate::formats::{BodyRecordReader, NumberedLine, ReadOptions};
 use crate::http::kv::list_documents::write_line;
 use crate::http::options::Options;
 use crate::http::problem::Code;

@@ -3,9 +3,9 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::http::export_import::fields::FileError;
-use crate::http::export_import::key_columns::KeyColumns;
-use crate::http::export_import::recognition::{BodyRecordReader, ReadOptions};
+use crate::formats::fields::FileError;
+use crate::formats::key_columns::KeyColumns;
+use crate::formats::recognition::{BodyRecordReader, ReadOptions};
 
 type ParsedRows = Vec<(u64, Result<[Option<String>; 3], String>)>;
 

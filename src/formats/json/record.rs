@@ -5,7 +5,7 @@ use base64::prelude::BASE64_STANDARD;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-use crate::http::export_import::fields::{LineFields, RecordError};
+use crate::formats::fields::{LineFields, RecordError};
 
 /// An upper bound on the text before the records of an etcd response.
 const ETCD_HEAD_BYTES_MAX: usize = 1024;

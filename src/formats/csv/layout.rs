@@ -12,8 +12,8 @@ use csv_core::{ReadRecordResult, ReaderBuilder};
 
 use super::quotes::has_stray_quote;
 use super::{CELLS_MAX, count_line_breaks};
-use crate::http::export_import::fields::FileError;
-use crate::http::export_import::key_columns::{KeyColumns, normalize_column_name};
+use crate::formats::fields::FileError;
+use crate::formats::key_columns::{KeyColumns, normalize_column_name};
 use crate::rest::problem::{BadParameter, LABEL_COLUMN};
 
 /// The column names that an import understands.
@@ -34,7 +34,7 @@ const SEPARATORS: &[u8] = b",;\t|";
 /// The header must appear within this many lines.
 const HEADER_LINES_MAX: u64 = 20;
 /// The header must end within this many bytes, which allows 64 for each of [`CELLS_MAX`] columns.
-pub(in crate::http::export_import) const HEADER_BYTES_MAX: usize = 1024 * 1024;
+pub(in crate::formats) const HEADER_BYTES_MAX: usize = 1024 * 1024;
 /// If more columns than this are invalid, the error describes only the first.
 const COLUMN_ERRORS_MAX: usize = 10;
 /// A quote that is still open after this many bytes is taken for a stray one in a title.
@@ -48,7 +48,7 @@ const EXCERPT_CHARS_MAX: usize = 64;
 
 /// The dialect and columns of a CSV file.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(in crate::http::export_import) struct CsvLayout {
+pub(in crate::formats) struct CsvLayout {
     pub(super) separator: u8,
     /// Whether each separator is followed by a space that is not part of the cell.
     pub(super) has_space_after_separator: bool,
@@ -71,7 +71,7 @@ impl CsvLayout {
     ///
     /// # Errors
     /// Fails if the header is missing or contains an unknown column.
-    pub(in crate::http::export_import) fn detect(
+    pub(in crate::formats) fn detect(
         start: &[u8],
         at_eof: bool,
         key_columns: Option<&KeyColumns>,
@@ -159,7 +159,7 @@ impl CsvLayout {
     }
 
     /// Returns a human-readable description of the layout.
-    pub(in crate::http::export_import) fn describe(&self, encoding: &str) -> String {
+    pub(in crate::formats) fn describe(&self, encoding: &str) -> String {
         let separator = match self.separator {
             b'\t' => "tab".to_owned(),
             separator => format!("\"{}\"", char::from(separator)),

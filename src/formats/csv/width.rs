@@ -8,7 +8,7 @@
 
 use std::collections::VecDeque;
 
-use crate::http::export_import::fields::{NumberedLine, RecordError};
+use crate::formats::fields::{NumberedLine, RecordError};
 
 const SAMPLE_ROWS_MAX: usize = 20;
 /// The sample is complete once its cells add up to this size.
