@@ -1,0 +1,242 @@
+//! Reads JSON records incrementally: one per line or indented, in an array, or in an etcd response.
+//!
+//! [`partial`] finds the end of each record, and [`record`] parses it.
+//!
+//! Invariants:
+//! - A nested object is not a record, and a broken line of JSON lines costs only itself. Lines that
+//!   fit both readings are rejected together.
+//! - At most `line_bytes_max` of a record is buffered. A longer one is reported and skipped.
+
+mod partial;
+mod record;
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::VecDeque;
+
+use serde::de::IgnoredAny;
+
+use super::fields::{LineFields, NumberedLine, RecordError};
+use super::key_columns::KeyColumns;
+use partial::{LOOKAHEAD_BYTES, PartialRecord, Position};
+use record::EtcdResponse;
+
+const ETCD_JSON: &str = "JSON of etcd";
+
+#[derive(Debug, Default)]
+pub(super) struct JsonRecordReader {
+    line_bytes_max: usize,
+    key_columns: Option<KeyColumns>,
+    input: VecDeque<u8>,
+    /// How many bytes at the front of `input` are being read for the second time.
+    reread_bytes: usize,
+    position: Position,
+    in_array: bool,
+    record: Option<PartialRecord>,
+    /// The object around the current array, which continues after the array's records.
+    etcd_response: Option<PartialRecord>,
+    /// Whether the last etcd response left out some keys.
+    etcd_has_more: bool,
+    is_truncated: bool,
+    /// Whether the first record had a line to itself.
+    is_json_lines: bool,
+    /// The kind of file, judged by its first record.
+    pub(super) description: Option<&'static str>,
+}
+
+impl JsonRecordReader {
+    /// If key columns are given, treats each object as a table row.
+    pub(super) fn new(key_columns: Option<KeyColumns>, line_bytes_max: usize) -> Self {
+        Self { line_bytes_max, key_columns, ..Self::default() }
+    }
+
+    /// Adds a chunk of the body. All earlier input must have been consumed.
+    pub(super) fn push(&mut self, bytes: &[u8]) {
+        self.input = bytes.to_vec().into();
+    }
+
+    pub(super) fn buffered_bytes(&self) -> usize {
+        self.record.as_ref().map_or(0, |record| record.text.len())
+    }
+
+    /// Returns the reason why the file looks incomplete, if any. Call this at the end of the body.
+    pub(super) fn incomplete_reason(&self) -> Option<&'static str> {
+        if self.in_array || self.is_truncated {
+            return Some("unexpected end of JSON; the file may be truncated");
+        }
+        self.etcd_has_more.then_some(
+            "etcd returned only some of its keys (\"more\": true); run etcdctl get without --limit",
+        )
+    }
+
+    /// Returns the next record. At the end of the body, a partial record is an error.
+    pub(super) fn next_record(&mut self, at_eof: bool) -> Option<NumberedLine> {
+        loop {
+            if !self.scan_to_record_end() {
+                if !at_eof {
+                    return None;
+                }
+                self.end_last_record();
+            }
+
+            let record = self.record.take()?;
+            if let Some(line) = self.finish(&record) {
+                return Some(line);
+            }
+        }
+    }
+
+    /// Consumes input up to the end of a record. Returns false if the input runs out first.
+    fn scan_to_record_end(&mut self) -> bool {
+        while let Some(&byte) = self.input.front() {
+            if self.record.is_none() {
+                self.scan_between_records(byte);
+            } else if self.end_record_before(byte) {
+                return true;
+            }
+
+            self.extend_record(byte);
+            self.input.pop_front();
+            self.position.advance(byte);
+
+            let (input, _) = self.input.as_slices();
+            let text_bytes = match &mut self.record {
+                Some(record) => record.push_string_text(input, self.line_bytes_max),
+                None => 0,
+            };
+            self.input.drain(..text_bytes);
+            self.reread_bytes = self.reread_bytes.saturating_sub(1 + text_bytes);
+        }
+        false
+    }
+
+    /// Returns true if the record does not continue with `byte`, or has turned out to be cut short.
+    fn end_record_before(&mut self, byte: u8) -> bool {
+        let Some(record) = &mut self.record else { return false };
+        let has_ended = record.syntax.ends_before(byte, self.in_array, self.is_json_lines);
+        if has_ended || self.in_array {
+            return has_ended;
+        }
+
+        // Looking ahead again from every broken line would take quadratic time.
+        let must_decide = self.reread_bytes > 0 || record.text.len() >= self.line_bytes_max;
+        record.inspect_line_start(byte, self.position);
+        let is_cut_short = record.is_cut_short(if must_decide { 0 } else { LOOKAHEAD_BYTES });
+        if is_cut_short {
+            self.restart();
+        }
+        is_cut_short
+    }
+
+    fn extend_record(&mut self, byte: u8) {
+        let Some(record) = &mut self.record else { return };
+        record.push(byte, self.position, self.line_bytes_max);
+
+        let opens_field = byte == b'[' && record.syntax.depth == 2 && !self.in_array;
+        if opens_field && self.key_columns.is_none() && EtcdResponse::opens_records(&record.text) {
+            self.etcd_response = self.record.take();
+            self.in_array = true;
+        }
+    }
+
+    fn scan_between_records(&mut self, byte: u8) {
+        match byte {
+            b'[' if !self.in_array && !self.is_json_lines => self.in_array = true,
+            b']' if self.in_array => {
+                self.in_array = false;
+                self.record = self.etcd_response.take();
+            }
+            _ if byte == b',' || byte.is_ascii_whitespace() => {}
+            _ => self.record = Some(PartialRecord { start: self.position, ..Default::default() }),
+        }
+    }
+
+    /// Decides whether a record that is open at the end of the body is a line that was cut short,
+    /// or the file is truncated.
+    fn end_last_record(&mut self) {
+        let Some(record) = &self.record else { return };
+
+        // No program starts a field's value on a new line in a file of JSON lines.
+        let precedes_last_line = self.is_json_lines
+            && record.restart.as_ref().is_some_and(|restart| restart.is_field_value);
+        if precedes_last_line || record.is_cut_short(0) {
+            self.restart();
+        } else {
+            self.is_truncated = record.syntax.depth > 0;
+        }
+    }
+
+    /// Ends the record where it was cut short, and returns its later lines to the input.
+    fn restart(&mut self) {
+        let Some(record) = &mut self.record else { return };
+        let Some(restart) = record.restart.take() else { return };
+
+        self.reread_bytes += record.text.len() - restart.offset;
+        for byte in record.text.drain(restart.offset..).rev() {
+            self.input.push_front(byte);
+        }
+        self.position = restart.position;
+        record.end = restart.record_end;
+    }
+
+    /// Parses a record whose end has been found. Returns `None` for what remains of an etcd
+    /// response without its records.
+    fn finish(&mut self, record: &PartialRecord) -> Option<NumberedLine> {
+        let first_line = record.start.line_breaks + 1;
+        let last_line = record.end.line_breaks + 1;
+        let text = record.text.trim_ascii_end();
+        if self.description.is_none() {
+            let ends_line = !self.position.is_past_indent
+                || self.input.front().is_none_or(|byte| *byte == b'\n');
+            self.is_json_lines =
+                !self.in_array && first_line == last_line && ends_line && !text.ends_with(b",");
+        }
+
+        let text = text.strip_suffix(b",").unwrap_or(text);
+        let mut fields = self.parse(record, text);
+        if fields.is_err()
+            && self.key_columns.is_none()
+            && let Some(response) = EtcdResponse::parse(text)
+        {
+            self.etcd_has_more = response.more;
+            self.description.get_or_insert(ETCD_JSON);
+            return None;
+        }
+        self.description = self.description.or_else(|| Some(self.describe(text)));
+
+        // A broken record may have swallowed others, so say how far it reaches.
+        if let Err(error) = &mut fields
+            && first_line < last_line
+            && serde_json::from_slice::<IgnoredAny>(text).is_err()
+        {
+            error.detail += &format!("; lines {first_line} to {last_line} were read as one record");
+        }
+        Some((first_line, fields))
+    }
+
+    fn parse(&self, record: &PartialRecord, text: &[u8]) -> Result<LineFields, RecordError> {
+        match &self.key_columns {
+            _ if record.is_too_long => Err(RecordError::too_long(self.line_bytes_max)),
+            _ if self.is_truncated => Err(RecordError::invalid(
+                "the body ends in the middle of this record; the file may be truncated",
+            )),
+            Some(columns) => columns.to_record(text),
+            None if self.etcd_response.is_some() => record::parse_etcd_record(text),
+            None if self.is_json_lines => record::parse_line(text),
+            None => record::parse_record(text),
+        }
+    }
+
+    fn describe(&self, first_record: &[u8]) -> &'static str {
+        if self.etcd_response.is_some() {
+            ETCD_JSON
+        } else if self.is_json_lines {
+            "JSON lines"
+        } else if self.key_columns.is_none() && record::is_consul_record(first_record) {
+            "JSON of Consul"
+        } else {
+            "JSON"
+        }
+    }
+}
