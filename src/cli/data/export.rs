@@ -5,7 +5,7 @@
 //! `/dev/null`, are written directly.
 
 use std::fs::{self, File, Permissions};
-use std::io::{self, BufWriter, IsTerminal as _, Write as _};
+use std::io::{self, BufWriter, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
@@ -144,9 +144,11 @@ impl Export {
         let mut body = download(&self.target.host, &path, HeaderMap::new()).await?;
 
         let mut writer = destination.open()?;
-        let prints_records = matches!(writer, ExportWriter::Stdout) && io::stdout().is_terminal();
-        let progress =
-            if prints_records { ProgressBar::hidden() } else { progress::bytes("received", None) };
+        // On stdout, the records or the next command of a pipeline may be using the terminal.
+        let progress = match writer {
+            ExportWriter::Stdout => ProgressBar::hidden(),
+            _ => progress::bytes("received", None),
+        };
 
         let mut last_line = LastLineBuffer::default();
         let mut bytes = 0;

@@ -4,6 +4,7 @@
 //! next to the table, column names in any case, and locale-specific separators. pandas and
 //! R write row labels into an unnamed first column, to which a table gives a name.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::iter::once;
 
@@ -94,11 +95,15 @@ impl CsvLayout {
                 continue;
             }
 
-            let rows: Vec<_> =
+            // A tab may also pass for padding around a name, so prefer the split with the most cells.
+            let mut rows: Vec<_> =
                 separators.iter().map(|&byte| Row::read(rest, byte, at_eof)).collect();
+            rows.sort_by_key(|row| Reverse(row.cells.len()));
             let layout = |row| Self::new(row, offset - line.len(), number, &titles, key_columns);
             for row in rows.iter().filter(|row| row.is_whole) {
-                if names_key(&row.cells) {
+                let is_numbered_row = keyed_by_labels.is_some()
+                    && row.cells.first().is_some_and(|label| is_row_number(label));
+                if names_key(&row.cells) && !is_numbered_row {
                     return layout(row).map(Some);
                 }
                 // Labels as the key are the last resort, because a title looks like their header.
@@ -462,6 +467,22 @@ mod tests {
         assert!(!layout("key, value,ttl\n").has_space_after_separator);
         assert_eq!(layout("key\tvalue\n").describe("UTF-16"), "CSV, tab, UTF-16, 2 columns");
         assert!(layout(",key,value\n").describe("UTF-8").ends_with("first column is ignored"));
+    }
+
+    #[test]
+    fn header_of_a_table_is_not_confused_with_a_lookalike() {
+        for (start, key, separator) in [
+            (",page\n0,index\n1,about\n", "index", b','),
+            ("\tid\n0\t7\n", "id", b'\t'),
+            ("id\t\t\n7\t\t\n", "id", b'\t'),
+        ] {
+            let key_columns = KeyColumns::parse(key.as_bytes());
+
+            let layout = CsvLayout::detect(start.as_bytes(), true, key_columns.as_ref());
+
+            let found = layout.unwrap().map(|layout| (layout.header_lines, layout.separator));
+            assert_eq!(found, Some((1, separator)), "{start:?}");
+        }
     }
 
     #[test]

@@ -39,7 +39,8 @@ pub(super) struct JsonRecordReader {
     /// Whether the last etcd response left out some keys.
     etcd_has_more: bool,
     is_truncated: bool,
-    /// Whether the first record had a line to itself.
+    /// Whether the first record had a line to itself. Later lines are then expected to be whole
+    /// records too, so none of them opens an array of records or is in Consul's format.
     is_json_lines: bool,
     /// The kind of file, judged by its first record.
     pub(super) description: Option<&'static str>,
@@ -119,8 +120,11 @@ impl JsonRecordReader {
             return has_ended;
         }
 
-        // Looking ahead again from every broken line would take quadratic time.
-        let must_decide = self.reread_bytes > 0 || record.text.len() >= self.line_bytes_max;
+        // Looking ahead again from every broken line would take quadratic time. There is no need to
+        // look ahead from one of JSON lines that ends within a string.
+        let must_decide = self.reread_bytes > 0
+            || record.text.len() >= self.line_bytes_max
+            || (self.is_json_lines && record.syntax.has_unclosed_string);
         record.inspect_line_start(byte, self.position);
         let is_cut_short = record.is_cut_short(if must_decide { 0 } else { LOOKAHEAD_BYTES });
         if is_cut_short {
@@ -130,14 +134,20 @@ impl JsonRecordReader {
     }
 
     fn extend_record(&mut self, byte: u8) {
+        let may_be_etcd = self.may_be_etcd();
         let Some(record) = &mut self.record else { return };
         record.push(byte, self.position, self.line_bytes_max);
 
         let opens_field = byte == b'[' && record.syntax.depth == 2 && !self.in_array;
-        if opens_field && self.key_columns.is_none() && EtcdResponse::opens_records(&record.text) {
+        if opens_field && may_be_etcd && EtcdResponse::opens_records(&record.text) {
             self.etcd_response = self.record.take();
             self.in_array = true;
         }
+    }
+
+    /// Whether an etcd response may follow, which it cannot after records of another kind.
+    fn may_be_etcd(&self) -> bool {
+        self.key_columns.is_none() && matches!(self.description, None | Some(ETCD_JSON))
     }
 
     fn scan_between_records(&mut self, byte: u8) {
@@ -178,6 +188,7 @@ impl JsonRecordReader {
         }
         self.position = restart.position;
         record.end = restart.record_end;
+        record.was_cut_short = true;
     }
 
     /// Parses a record whose end has been found. Returns `None` for what remains of an etcd
@@ -189,14 +200,15 @@ impl JsonRecordReader {
         if self.description.is_none() {
             let ends_line = !self.position.is_past_indent
                 || self.input.front().is_none_or(|byte| *byte == b'\n');
+            let has_separator = text.ends_with(b",") && !record.was_cut_short;
             self.is_json_lines =
-                !self.in_array && first_line == last_line && ends_line && !text.ends_with(b",");
+                !self.in_array && first_line == last_line && ends_line && !has_separator;
         }
 
         let text = text.strip_suffix(b",").unwrap_or(text);
         let mut fields = self.parse(record, text);
         if fields.is_err()
-            && self.key_columns.is_none()
+            && self.may_be_etcd()
             && let Some(response) = EtcdResponse::parse(text)
         {
             self.etcd_has_more = response.more;

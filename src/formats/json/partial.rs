@@ -48,6 +48,8 @@ pub(super) struct PartialRecord {
     pub(super) text: Vec<u8>,
     /// Whether the start of `text` was dropped.
     pub(super) is_too_long: bool,
+    /// Whether the record's later lines have been returned to the input.
+    pub(super) was_cut_short: bool,
     pub(super) start: Position,
     /// The position of the last byte other than whitespace.
     pub(super) end: Position,
@@ -154,7 +156,7 @@ pub(super) struct Syntax {
     in_escape: bool,
     /// The last byte other than whitespace and the contents of strings.
     last_byte: u8,
-    has_unclosed_string: bool,
+    pub(super) has_unclosed_string: bool,
     /// Whether the record has text outside its object, or its brackets cannot be trusted.
     has_junk: bool,
 }

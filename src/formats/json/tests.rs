@@ -63,6 +63,18 @@ fn records_are_found_in_lines_in_arrays_and_over_several_lines() {
 }
 
 #[test]
+fn broken_line_does_not_change_how_later_lines_are_read() {
+    for (broken, expected) in [
+        (format!("{{\"key\":\"x\",\n{A}\n[{NESTED}]\n"), "1:bad 2:a 3:bad"),
+        (format!("{A}\n{{\"key\":\"cu\n{B}\n{A}\n12}}\n{B}\n"), "1:a 2:bad 3:b 4:a 5:bad 6:b"),
+        (format!("{A}\n{{\"kvs\":[]}}\n{B}\n"), "1:a 2:bad 3:b"),
+        (format!("{A}\n{{\"kvs\":[\n{B}\n{A}\n"), "1:a 2:bad 3:b 4:a"),
+    ] {
+        assert_eq!(outline(&broken), expected, "{broken}");
+    }
+}
+
+#[test]
 fn valid_record_keeps_the_objects_on_its_lines() {
     let many = vec![NESTED; LOOKAHEAD_BYTES / 10].join(",\n");
 
