@@ -20,7 +20,7 @@ use tokio_util::task::TaskTracker;
 
 /// Disables transparent huge pages for this process. An idle node would only partly fill them,
 /// wasting 13 MiB.
-pub fn disable_huge_pages() {
+pub(crate) fn disable_huge_pages() {
     // Old kernels may not support this, in which case the node just uses more memory.
     #[cfg(target_os = "linux")]
     let _ = nix::sys::prctl::set_thp_disable(true);
@@ -94,7 +94,7 @@ const DEBOUNCE_INTERVAL: Duration = Duration::from_millis(300);
 /// Listens for SIGTERM, SIGINT (Ctrl-C) and SIGHUP (the terminal was closed). SIGHUP stays ignored
 /// if the process was started with `nohup` or a similar tool.
 #[derive(Debug)]
-pub struct StopSignals {
+pub(crate) struct StopSignals {
     terminate: Signal,
     interrupt: Signal,
     hang_up: Option<Signal>,
@@ -106,7 +106,7 @@ impl StopSignals {
     ///
     /// # Errors
     /// Fails if the system rejects a handler.
-    pub fn install() -> io::Result<Self> {
+    pub(crate) fn install() -> io::Result<Self> {
         let hang_up = SignalKind::hangup();
         let ignores_hang_up = match std::fs::read_to_string("/proc/self/status") {
             Ok(status) => is_ignored(&status, hang_up),
@@ -124,12 +124,12 @@ impl StopSignals {
     }
 
     /// Waits for the next stop request.
-    pub async fn next(&mut self) {
+    pub(crate) async fn next(&mut self) {
         self.next_signal().await;
     }
 
     /// Waits for the next stop request and returns its signal.
-    pub async fn next_signal(&mut self) -> process::Signal {
+    pub(crate) async fn next_signal(&mut self) -> process::Signal {
         loop {
             let hang_up = async {
                 match &mut self.hang_up {
@@ -182,7 +182,7 @@ pub fn raise_open_file_limit() -> u64 {
 }
 
 /// Returns the host name of this machine.
-pub fn host_name() -> String {
+pub(crate) fn host_name() -> String {
     rustix::system::uname().nodename().to_string_lossy().into_owned()
 }
 
@@ -191,7 +191,7 @@ pub fn host_name() -> String {
 ///
 /// # Errors
 /// Fails if the socket cannot be reached.
-pub fn notify_service_manager(lines: &str) -> io::Result<()> {
+pub(crate) fn notify_service_manager(lines: &str) -> io::Result<()> {
     std::env::var_os("NOTIFY_SOCKET").map_or(Ok(()), |socket| send_notification(&socket, lines))
 }
 

@@ -65,7 +65,7 @@ fn is_json(matches: &ArgMatches) -> bool {
 /// Run and query nodes of a3.store, a distributed key-value store.
 #[derive(Debug, Parser)]
 #[command(name = "a3", version)]
-pub struct Cli {
+pub(crate) struct Cli {
     #[command(subcommand)]
     command: Command,
 }

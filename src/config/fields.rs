@@ -105,7 +105,7 @@ pub struct Config {
 impl Config {
     /// Hashes the per-prefix settings, so that they can be compared across members. The hash does
     /// not depend on the order of the rules or on the units that they use.
-    pub fn prefix_rules_hash(&self) -> u64 {
+    pub(crate) fn prefix_rules_hash(&self) -> u64 {
         let ttls = self.default_ttls.0.iter().map(|(prefix, ttl)| (prefix, ttl.map(Ttl::ms)));
         let rules = serde_json::json!([ttls.collect::<Vec<_>>(), self.value_limits.0]);
 
@@ -120,12 +120,12 @@ impl Config {
     }
 
     /// Returns the address that the REST API listens on.
-    pub fn http_listen(&self) -> SocketAddr {
+    pub(crate) fn http_listen(&self) -> SocketAddr {
         SocketAddr::new(self.http_bind, self.http_port)
     }
 
     /// Returns the address that the mesh listens on.
-    pub fn mesh_listen(&self) -> SocketAddr {
+    pub(crate) fn mesh_listen(&self) -> SocketAddr {
         SocketAddr::new(self.bind, self.grpc_port)
     }
 

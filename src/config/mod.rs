@@ -24,13 +24,15 @@ mod tests;
 
 pub(crate) use directory::check_new_directory;
 pub use fields::{Config, Durability, LogFormat};
-pub use raw::{ConfigSources, Origin, RawConfig, RawSetting};
+pub(crate) use raw::{ConfigSources, RawConfig};
+pub use raw::{Origin, RawSetting};
 use table::Setting;
-pub use validate::{is_loopback, validate};
+pub use validate::is_loopback;
+pub(crate) use validate::validate;
 
 /// Returns the value of a setting whose default is derived from other settings. `None` for all
 /// other settings.
-pub fn derived_value(config: &Config, setting: &Setting) -> Option<String> {
+pub(crate) fn derived_value(config: &Config, setting: &Setting) -> Option<String> {
     match setting.name {
         "NODE_NUM" => Some(config.node.0.to_string()),
         "HTTP_PORT" => Some(config.http_port.to_string()),
@@ -45,6 +47,6 @@ pub fn derived_value(config: &Config, setting: &Setting) -> Option<String> {
 /// Everything that is wrong with the settings, one sentence per problem.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{}", .problems.join("\n"))]
-pub struct ConfigError {
+pub(crate) struct ConfigError {
     pub problems: Vec<String>,
 }

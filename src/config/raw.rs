@@ -10,7 +10,7 @@ use super::table::{Setting, SettingDefault, TABLE, find_setting};
 
 /// The sources of settings. The caller has already read the file and the environment.
 #[derive(Clone, Debug, Default)]
-pub struct ConfigSources {
+pub(crate) struct ConfigSources {
     /// Command-line flags, as pairs of setting name and value.
     pub flags: Vec<(&'static str, String)>,
     /// All environment variables. Those that are not settings are ignored.
@@ -55,7 +55,7 @@ pub struct RawSetting {
 
 /// All settings before validation, in table order, and any warnings about their sources.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RawConfig {
+pub(crate) struct RawConfig {
     /// Each setting's unparsed text, and where it came from.
     pub stated: Vec<RawSetting>,
     pub warnings: Vec<String>,
@@ -68,7 +68,7 @@ impl RawConfig {
     /// # Errors
     /// Fails if the file is not valid TOML, or contains an unknown name or an unsupported type of
     /// value.
-    pub fn gather(sources: &ConfigSources) -> Result<Self, ConfigError> {
+    pub(crate) fn gather(sources: &ConfigSources) -> Result<Self, ConfigError> {
         let entries = match &sources.file {
             Some((path, content)) => file::parse(path, content)?,
             None => Vec::new(),
@@ -80,7 +80,7 @@ impl RawConfig {
         Ok(Self { stated, warnings, host_name: sources.host_name.clone() })
     }
 
-    pub fn get(&self, setting: &Setting) -> Option<&RawSetting> {
+    pub(crate) fn get(&self, setting: &Setting) -> Option<&RawSetting> {
         self.stated.iter().find(|s| s.setting.name == setting.name)
     }
 }

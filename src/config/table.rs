@@ -70,7 +70,7 @@ impl SettingKind {
     }
 
     /// Describes the valid values, in a phrase that can follow "must be" in an error message.
-    pub fn describe_values(self) -> String {
+    pub(crate) fn describe_values(self) -> String {
         let text = match self {
             SettingKind::Number { min, max } => {
                 return format!("a whole number from {min} to {max}");
@@ -142,12 +142,12 @@ impl Setting {
     }
 
     /// Returns the key in the settings file, such as `http_port`.
-    pub fn file_key(&self) -> String {
+    pub(crate) fn file_key(&self) -> String {
         self.name.to_ascii_lowercase()
     }
 
     /// Returns the default as it appears in the help and the documentation.
-    pub fn default_text(&self) -> &'static str {
+    pub(crate) fn default_text(&self) -> &'static str {
         match self.default {
             SettingDefault::Text("") => "none",
             SettingDefault::Text(text) | SettingDefault::Derived(text) => text,
@@ -156,7 +156,7 @@ impl Setting {
 }
 
 /// Looks up a setting by the name of its environment variable.
-pub fn find_setting(name: &str) -> Option<&'static Setting> {
+pub(crate) fn find_setting(name: &str) -> Option<&'static Setting> {
     TABLE.iter().find(|s| s.name == name)
 }
 

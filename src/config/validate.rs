@@ -17,7 +17,7 @@ use super::{Config, ConfigError, check_new_directory, table};
 ///
 /// # Errors
 /// Returns all problems, one sentence each.
-pub fn validate(raw_config: &RawConfig) -> Result<Config, ConfigError> {
+pub(crate) fn validate(raw_config: &RawConfig) -> Result<Config, ConfigError> {
     let mut reader = SettingReader { raw_config, problems: Vec::new() };
     let mut config = reader.read_config();
 

@@ -20,10 +20,10 @@ use super::server::audit::redact_token;
 use super::server::sites::{is_from_other_site, is_safe_method};
 
 /// Log lines with this target are echoed in the `a3 dev` terminal.
-pub const DEV_LOG_TARGET: &str = "a3::dev::advice";
+pub(crate) const DEV_LOG_TARGET: &str = "a3::dev::advice";
 /// The User-Agent of the writes that `a3 dev` makes itself. The `a3 dev drop` fault never discards
 /// the responses to these writes.
-pub const DEV_USER_AGENT: &str = "a3-dev";
+pub(crate) const DEV_USER_AGENT: &str = "a3-dev";
 /// Minimum time between two warnings about the same blocked origin.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of origins to warn about per [`WARNING_INTERVAL`].

@@ -46,11 +46,12 @@ use tower_http::compression::CompressionLayer;
 use tower_http::cors::{AllowHeaders, AllowMethods, AllowOrigin, CorsLayer, ExposeHeaders};
 use utoipa_axum::router::OpenApiRouter;
 
-pub use dev_clients::{DEV_LOG_TARGET, DEV_USER_AGENT};
+pub(crate) use dev_clients::{DEV_LOG_TARGET, DEV_USER_AGENT};
 pub use openapi::openapi_json;
-pub use options::{DevPanel, DevPanelError, Options, TFSTATE_BYTES_MAX};
-pub use probes::serve_idle;
-pub use problem::{ProblemKind, problem_kinds};
+pub(crate) use options::TFSTATE_BYTES_MAX;
+pub use options::{DevPanel, DevPanelError, Options};
+pub(crate) use probes::serve_idle;
+pub(crate) use problem::{ProblemKind, problem_kinds};
 pub use server::accept::serve;
 
 use a3_node::Node;

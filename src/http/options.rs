@@ -16,7 +16,7 @@ use crate::security::{RestTls, TokenSigner};
 
 pub(super) const DEFAULT_VALUE_BYTES_MAX: usize = 1024 * 1024;
 /// The size limit for Terraform state, unless a prefix rule applies or `VALUE_BYTES_MAX` is higher.
-pub const TFSTATE_BYTES_MAX: usize = 32 * 1024 * 1024;
+pub(crate) const TFSTATE_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// Maximum length of path and query together, in bytes.
 pub(super) const URI_BYTES_MAX: usize = 8 * 1024;
 /// Maximum size of the header section, in bytes: names, values and separators.

@@ -33,7 +33,7 @@ const NO_STORE: [(HeaderName, &str); 1] = [(CACHE_CONTROL, "no-store")];
 
 /// Serves HTTP for a process that is not running a node. `/livez` succeeds, and every other request
 /// fails with `reason`. Never returns.
-pub async fn serve_idle(listener: TcpListener, reason: &'static str) {
+pub(crate) async fn serve_idle(listener: TcpListener, reason: &'static str) {
     let refuse = async move || (StatusCode::SERVICE_UNAVAILABLE, [(CONNECTION, "close")], reason);
     let routes = Router::new().route("/livez", get(async move || reason)).fallback(refuse);
     let _ = axum::serve(listener, routes).await;

@@ -59,7 +59,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use client::MeshPeers;
-pub use resolver::Resolver;
+pub(crate) use resolver::Resolver;
 pub use server::serve;
 
 use a3_ports::ValuePool;

@@ -30,7 +30,7 @@ type LookupFn = dyn Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync;
 
 /// Resolves host names for an `HttpConnector`.
 #[derive(Clone)]
-pub struct Resolver {
+pub(crate) struct Resolver {
     cache: Arc<Mutex<BTreeMap<String, watch::Sender<CacheEntry>>>>,
     look_up: Arc<LookupFn>,
 }
@@ -45,7 +45,7 @@ struct CacheEntry {
 
 impl Resolver {
     /// Returns the process-wide resolver, which delegates lookups to the operating system.
-    pub fn shared() -> Self {
+    pub(crate) fn shared() -> Self {
         static SHARED: LazyLock<Resolver> = LazyLock::new(|| Resolver {
             cache: Arc::default(),
             look_up: Arc::new(|name| Ok((name, 0).to_socket_addrs()?.collect())),
@@ -71,7 +71,7 @@ impl Resolver {
 
     /// Resolves the seeds up front, so that a node knows all their addresses when it first contacts
     /// them.
-    pub async fn look_up_seeds(&self, seeds: &[String]) {
+    pub(crate) async fn look_up_seeds(&self, seeds: &[String]) {
         let names = seeds.iter().filter_map(|seed| name_and_port(seed));
         timeout(SEED_LOOKUP_TIMEOUT, join_all(names.map(|(name, _)| self.resolve(name))))
             .await

@@ -375,7 +375,7 @@ struct SnapshotBody {
 impl MemberBody {
     /// Fills in the fields that the member reports about itself.
     #[must_use]
-    pub fn with_info(self, info: &NodeInfo) -> Self {
+    pub(crate) fn with_info(self, info: &NodeInfo) -> Self {
         let hints_kept = |(node, count, bytes): &(NodeNum, u64, u64)| HintsKeptBody {
             node: (*node).into(),
             count: *count,

@@ -75,12 +75,12 @@ impl Borrow<str> for NodeName {
     }
 }
 
-pub fn node_names<'a>(nodes: impl IntoIterator<Item = &'a NodeNum>) -> Vec<NodeName> {
+pub(crate) fn node_names<'a>(nodes: impl IntoIterator<Item = &'a NodeNum>) -> Vec<NodeName> {
     nodes.into_iter().copied().map(NodeName::from).collect()
 }
 
 /// Encodes a key or prefix for JSON: as lossy text, plus base64 if it is not valid UTF-8.
-pub fn encode_key(key: &[u8]) -> (Cow<'_, str>, Option<String>) {
+pub(crate) fn encode_key(key: &[u8]) -> (Cow<'_, str>, Option<String>) {
     let text = String::from_utf8_lossy(key);
     let exact = matches!(text, Cow::Owned(_)).then(|| BASE64_STANDARD.encode(key));
     (text, exact)

@@ -6,9 +6,9 @@ use super::NodeName;
 use super::states::WriteOutcome;
 
 /// Sending this header to `/readyz` is equivalent to adding `?majority`.
-pub const A3_MAJORITY: &str = "a3-majority";
+pub(crate) const A3_MAJORITY: &str = "a3-majority";
 /// In a request, lists the clusters that may serve it. In a response, names the node's cluster.
-pub const A3_CLUSTER: &str = "a3-cluster";
+pub(crate) const A3_CLUSTER: &str = "a3-cluster";
 
 /// The words with which an import's `read_as` reports what became of row labels.
 pub(crate) const LABEL_COLUMN: &str = "the unnamed first column";
@@ -212,7 +212,7 @@ impl SomeKeys {
     const SAMPLE_SIZE_MAX: usize = 100;
 
     /// Formats the first few keys for display.
-    pub fn format_sample(&self) -> String {
+    pub(crate) fn format_sample(&self) -> String {
         let names: Vec<_> = self.keys.iter().take(20).map(|key| escape_line(key)).collect();
         match self.count.saturating_sub(names.len() as u64) {
             0 => names.join(", "),

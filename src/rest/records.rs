@@ -16,7 +16,7 @@ use super::problem::ProblemBody;
 use super::{NodeName, encode_key};
 
 /// The content type of a JSON merge patch (RFC 7396).
-pub const MERGE_PATCH_CONTENT_TYPE: &str = "application/merge-patch+json";
+pub(crate) const MERGE_PATCH_CONTENT_TYPE: &str = "application/merge-patch+json";
 
 /// JSON that is passed through verbatim, so that numbers keep their precision.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -157,7 +157,7 @@ pub struct RecordBody<'a> {
 impl<'a> RecordBody<'a> {
     /// Builds the JSON body for a record, leaving `replicas` and `copies` empty. Returns `None` for
     /// a tombstone.
-    pub fn without_copies(key: &'a Key, record: &'a Record) -> Option<Self> {
+    pub(crate) fn without_copies(key: &'a Key, record: &'a Record) -> Option<Self> {
         let Content::Value { bytes, content_type, .. } = &record.content else { return None };
         let text = a3_types::text::json_text(bytes);
         let (key, key_base64) = encode_key(key.as_bytes());
@@ -405,7 +405,7 @@ pub struct ResultBody<'a> {
 
 impl ExportEndBody {
     /// Whether the export includes every write that a majority of home replicas acknowledged.
-    pub fn is_covered(&self) -> bool {
+    pub(crate) fn is_covered(&self) -> bool {
         self.covered.unwrap_or(self.strict)
     }
 }

@@ -3,7 +3,7 @@
 use super::NodeName;
 
 /// The maximum number of tokens that one request can restore.
-pub const TOKENS_PER_RESTORE_MAX: usize = 100;
+pub(crate) const TOKENS_PER_RESTORE_MAX: usize = 100;
 
 documents! {
 

@@ -173,7 +173,7 @@ impl ClusterCa {
     }
 
     /// Returns the certificates in PEM, without the private key.
-    pub fn certificates_pem(&self) -> String {
+    pub(crate) fn certificates_pem(&self) -> String {
         let pem = |certificate: &CertificateDer<'_>| Pem::new("CERTIFICATE", certificate.as_ref());
         self.certificates.iter().map(|certificate| pem::encode(&pem(certificate))).collect()
     }

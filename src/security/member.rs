@@ -106,7 +106,7 @@ impl MemberTls {
         })
     }
 
-    pub fn allows_plaintext(&self) -> bool {
+    pub(crate) fn allows_plaintext(&self) -> bool {
         self.allows_plaintext
     }
 
@@ -165,7 +165,7 @@ impl MemberTls {
 ///
 /// # Errors
 /// Fails if the connection fails, or the peer closes it without sending anything.
-pub async fn begins_with_tls(stream: &TcpStream) -> io::Result<bool> {
+pub(crate) async fn begins_with_tls(stream: &TcpStream) -> io::Result<bool> {
     let mut first = [0];
     match stream.peek(&mut first).await? {
         0 => Err(io::ErrorKind::UnexpectedEof.into()),

@@ -23,9 +23,11 @@ mod stream;
 mod tokens;
 
 pub use ca::{CaError, ClusterCa};
-pub use member::{HandshakeError, MemberTls, begins_with_tls};
+pub(crate) use member::begins_with_tls;
+pub use member::{HandshakeError, MemberTls};
 pub use own_certificate::{CertificateError, OperatorCertificate};
-pub use rest::{CLUSTER_TLS_HOSTNAME, RestTls};
+pub(crate) use rest::CLUSTER_TLS_HOSTNAME;
+pub use rest::RestTls;
 pub use stream::TlsStream;
 pub use tokens::TokenSigner;
 
@@ -52,7 +54,7 @@ fn sanitize_pem(mut file: Vec<u8>) -> Vec<u8> {
 ///
 /// # Errors
 /// Fails if the file cannot be read, or contains no certificate.
-pub fn client_config_from_pem(file: &Path) -> io::Result<ClientConfig> {
+pub(crate) fn client_config_from_pem(file: &Path) -> io::Result<ClientConfig> {
     let text = sanitize_pem(std::fs::read(file)?);
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(CertificateDer::pem_slice_iter(&text).map_while(Result::ok));

@@ -84,7 +84,7 @@ impl OperatorCertificate {
     /// # Errors
     /// Fails if the files are unusable, or the new certificate is expired or not yet valid. The
     /// current certificate then remains in use.
-    pub fn reload(&self, now_ms: u64) -> Result<bool, CertificateError> {
+    pub(crate) fn reload(&self, now_ms: u64) -> Result<bool, CertificateError> {
         let candidate = LoadedCertificate::read(&self.certificate_path, &self.key_path)?;
         if now_ms / 1000 < candidate.not_before {
             return Err(CertificateError::NotValidYet);

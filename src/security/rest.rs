@@ -25,7 +25,7 @@ const RENEWAL_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 const CERTIFICATES_MAX: usize = 64;
 /// A host name that all nodes share. A CLI that has the CA file sends this name in the TLS
 /// handshake, so that the node presents its certificate from the cluster CA instead of `TLS_CERT`.
-pub const CLUSTER_TLS_HOSTNAME: &str = "cluster.localhost";
+pub(crate) const CLUSTER_TLS_HOSTNAME: &str = "cluster.localhost";
 /// The names that clients on the same machine use.
 const LOOPBACK_HOSTS: &[&str] = &["localhost", "127.0.0.1", "::1"];
 /// The ALPN identifiers for HTTP/2 and HTTP/1.1 (RFC 7301).

@@ -53,7 +53,7 @@ impl TokenSigner {
     }
 
     /// Returns a signer that uses only the CA that signed this token.
-    pub fn signer_of(&self, text: &str) -> Option<Self> {
+    pub(crate) fn signer_of(&self, text: &str) -> Option<Self> {
         Some(Self { keys: vec![self.find_signing_key(text)?.clone()] })
     }
 
@@ -69,7 +69,7 @@ impl TokenSigner {
     }
 
     /// Returns the byte offset of the first token in `text`.
-    pub fn find_token_offset(text: &str) -> Option<usize> {
+    pub(crate) fn find_token_offset(text: &str) -> Option<usize> {
         text.find(JWT_HEADER)
     }
 }

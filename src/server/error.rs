@@ -49,7 +49,7 @@ impl ServeError {
     }
 
     /// Whether an operator must change the configuration before the node can start.
-    pub fn is_configuration_error(&self) -> bool {
+    pub(crate) fn is_configuration_error(&self) -> bool {
         match self {
             ServeError::Open(
                 OpenError::Locked { .. }

@@ -4,7 +4,7 @@ use axum::http::StatusCode;
 
 /// The description of a problem code, as shown on its help page and by `a3 explain`.
 #[derive(Clone, Copy, Debug)]
-pub struct ProblemKind {
+pub(crate) struct ProblemKind {
     pub name: &'static str,
     pub status: StatusCode,
     pub title: &'static str,
@@ -16,7 +16,7 @@ pub struct ProblemKind {
 
 impl ProblemKind {
     /// Returns the sentence that says whether trying again may help.
-    pub fn retry_help(&self) -> &'static str {
+    pub(crate) fn retry_help(&self) -> &'static str {
         if self.retryable {
             "The same request may succeed later."
         } else {
@@ -26,7 +26,7 @@ impl ProblemKind {
 }
 
 /// Describes every problem code that the API can return.
-pub fn problem_kinds() -> impl Iterator<Item = ProblemKind> {
+pub(crate) fn problem_kinds() -> impl Iterator<Item = ProblemKind> {
     Code::ALL.iter().map(|code| code.kind())
 }
 

@@ -23,7 +23,7 @@ use crate::rest::records::MERGE_PATCH_CONTENT_TYPE;
 
 pub(in crate::http) use crate::rest::problem::BadParameter;
 pub(in crate::http) use codes::Code;
-pub use codes::{ProblemKind, problem_kinds};
+pub(crate) use codes::{ProblemKind, problem_kinds};
 
 impl From<Check> for CheckBody {
     fn from(check: Check) -> Self {
