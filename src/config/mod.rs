@@ -1,8 +1,8 @@
 //! Node configuration. Every setting is defined once, in a [table](table::TABLE), and can be given
 //! as a flag, an environment variable or a key in the settings file, in that order of precedence.
 //!
-//! Two types separate unvalidated settings from validated ones. [`RawConfig`] holds each setting's
-//! text and origin. [`validate`] turns it into a typed [`Config`], or reports every problem. The
+//! Two types separate unvalidated settings from validated ones. `RawConfig` holds each setting's
+//! text and origin. `validate` turns it into a typed [`Config`], or reports every problem. The
 //! lower layers never see [`Config`], because `server` copies its values into their `Options`.
 //!
 //! Caveat: an empty environment variable is treated as unset, because Docker Compose files often

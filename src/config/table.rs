@@ -340,7 +340,8 @@ settings! {
          change it later.";
 
     LOG_FILTER: SettingKind::LogFilter, SettingDefault::Text("info"),
-        "Comma-separated log filters, each of which is a level or a target=level pair.";
+        "Comma-separated log filters, each of which is a level or a target=level pair, as in \
+         info,a3_node::repair=debug.";
 
     LOG_FORMAT: SettingKind::Choice(&["auto", "text", "json"]), SettingDefault::Text("auto"),
         "Log format. If set to auto, the node writes text when logging to a terminal and one JSON \

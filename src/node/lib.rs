@@ -4,8 +4,8 @@
 //! [`Node`] connects the drivers. Clients reach the node through `service` and the views in
 //! `report`, and peers reach it through [`PeerHandler`].
 //!
-//! Begin with the scripts in `scenarios/`, then [`kv::coordinator`] and [`kv::conditional`].
-//! [`parts`] and [`shared`] contain the state that all drivers use.
+//! Begin with the scripts in `scenarios/`, then [`kv::coordinator`] and `kv::conditional`.
+//! `parts` and [`shared`] contain the state that all drivers use.
 //!
 //! Invariants, so that a simulation can be replayed from its seed:
 //! - A node starts its tasks through [`Spawn`](a3_ports::Spawn), so they stop when it stops.

@@ -108,7 +108,7 @@ impl Node {
         self.parts.health.silent_among(nodes)
     }
 
-    /// Returns a page of keys in order; see [`Lister::list_page`].
+    /// Returns a page of keys in order; see `Lister::list_page`.
     ///
     /// # Errors
     /// See [`ListingFailure`].
@@ -121,7 +121,7 @@ impl Node {
     }
 
     /// Fetches the last value of a page if it was too large to be listed; see
-    /// [`Lister::fetch_omitted_value`].
+    /// `Lister::fetch_omitted_value`.
     ///
     /// # Errors
     /// Fails if the value could not be read.

@@ -86,7 +86,7 @@ pub(crate) fn encode_key(key: &[u8]) -> (Cow<'_, str>, Option<String>) {
     (text, exact)
 }
 
-/// Returns the bytes of a key or a prefix. This is the inverse of [`encode_key`].
+/// Returns the bytes of a key or a prefix. This is the inverse of `encode_key`.
 pub fn key_bytes(text: &str, base64: Option<&str>) -> Vec<u8> {
     let exact = base64.and_then(|base64| BASE64_STANDARD.decode(base64).ok());
     exact.unwrap_or_else(|| text.as_bytes().to_vec())

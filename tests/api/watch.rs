@@ -19,7 +19,7 @@ pub(crate) struct Stream {
     cursor: String,
 }
 
-/// The name and the data of an event. Both are empty for a comment or a bare cursor.
+/// The name and the data of an event. Both are empty for a comment.
 type Event = (String, Value);
 
 impl Stream {
@@ -69,7 +69,7 @@ impl Stream {
             assert!(Instant::now() < deadline, "{count} changes in time, not {received:?}");
             let (name, data) = self.event().await;
             assert_ne!(name, "end", "after {received:?}");
-            if data != Value::Null {
+            if data != Value::Null && name != "cursor" {
                 let text = |member: &str| data[member].as_str().unwrap_or_default().to_owned();
                 received.push((name, text("key"), text("version")));
             }
@@ -194,7 +194,7 @@ async fn client_that_drops_events_without_data_misses_no_change() {
 async fn unknown_cursor_returns_410() {
     let mut cluster = Cluster::single().await;
     let mut stream = Stream::open(&cluster.at(1), "", None).await;
-    assert_eq!(stream.event().await, (String::new(), Value::Null), "the cursor comes first");
+    assert_eq!(stream.event().await.0, "cursor", "the cursor comes first");
     let cursor = stream.cursor.clone();
     drop(stream);
 

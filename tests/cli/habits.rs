@@ -165,7 +165,8 @@ fn import_says_what_is_missing_and_how_to_go_on() {
         ("id,name", 1, "--key-column id "),
         (r#"{"city":"Fes"}"#, 1, "jq -c 'to_entries[]' FILE | a3 import"),
         (etcd, 1, "the file is incomplete: etcd returned only some of its keys"),
-        (",key,value\nAda,a,1\n", 0, "the unnamed first column is ignored"),
+        (",key,value\n0,a,1\n", 0, "the unnamed first column is ignored"),
+        (",key,value\nAda,a,1\n", 1, "refused 1 of 1 line"),
         ("", 0, "warning: the input has no records"),
         ("key,value\n", 0, "warning: the input has no records"),
     ] {

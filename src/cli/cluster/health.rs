@@ -7,6 +7,7 @@ use a3_types::{Degradation, NodeNum};
 use clap::Args;
 use tokio::time::{Instant, sleep};
 
+use super::outdated;
 use crate::rest::cluster::{HealthBody, OkToStopBody};
 use crate::rest::states::HealthStatus;
 use crate::toolkit::CliError;
@@ -84,7 +85,10 @@ impl Health {
             render_ok_to_stop(&from_json(&value)?)
         } else {
             let health: HealthBody = from_json(&value)?;
-            let text = summary(&health, &[], is_dev_fault(client, host, &health).await);
+            let text = match describe_outdated(client, host, &health).await {
+                Some(outdated) => format!("{}: {outdated}", health.status),
+                None => summary(&health, &[], is_dev_fault(client, host, &health).await),
+            };
             if health.status == HealthStatus::Unavailable {
                 return Err(CliError::Unavailable(text));
             }
@@ -106,6 +110,18 @@ fn render_ok_to_stop(OkToStopBody { node, slots_without_conditions }: &OkToStopB
             "{node} may stop. Conditional writes will then fail in {slots} two-replica slots"
         ),
     }
+}
+
+/// Names the upgrade step if members look down because their release is outdated.
+async fn describe_outdated(client: &Client, host: &Host, health: &HealthBody) -> Option<String> {
+    if health.members_down.is_empty() {
+        return None;
+    }
+
+    let response = with_timeout(CHECK_TIMEOUT, host, client.get(host, "/cluster")).await.ok()?;
+    let cluster = from_json(&response.error_for_status().ok()?.json().ok()?).ok()?;
+    let lines = outdated::describe_members(&cluster);
+    (!lines.is_empty()).then(|| lines.join("\n  "))
 }
 
 /// Returns true if members are down and the cluster is run by `a3 dev`, in which case the cause is

@@ -6,6 +6,7 @@ pub(super) mod events;
 pub(super) mod health;
 pub(super) mod hints;
 mod node_report;
+mod outdated;
 pub(super) mod placement;
 pub(super) mod repair;
 pub(super) mod ring;

@@ -2,7 +2,7 @@
 
 use a3_ports::NodeState;
 use a3_protocol::topology::bootstrap::format_nodes;
-use a3_types::Degradation;
+use a3_types::{Degradation, majority};
 
 use crate::Node;
 use crate::report::{Check, Readiness};
@@ -18,6 +18,7 @@ impl Node {
             vec![self.check_storage(), cluster, self.check_skew(), self.check_draining()];
         if has_joined {
             checks.extend(self.check_inbound_connections());
+            checks.extend(self.check_releases());
         }
         if self.parts.options.needs_tokens {
             checks.push(self.check_revocations());
@@ -101,6 +102,21 @@ impl Node {
             self.parts.options.mesh_address
         );
         Some(Check { name: "reached", ok: false, detail })
+    }
+
+    /// Returns a failed check if outdated members leave this node without a majority, which stops a
+    /// rolling upgrade that skips a release. A few of them must not make all the others unready.
+    fn check_releases(&self) -> Option<Check> {
+        let topology = self.parts.routing.topology()?;
+        let describe = |node| Some(format!("{node} {}", self.parts.health.why_outdated(node)?));
+        let mut outdated: Vec<_> =
+            topology.members.iter().filter_map(|m| describe(m.node)).collect();
+
+        let members = topology.members.len();
+        if members - outdated.len() >= majority(members) {
+            return None;
+        }
+        Some(Check { name: "releases", ok: false, detail: outdated.pop()? })
     }
 
     fn check_revocations(&self) -> Check {

@@ -2,7 +2,7 @@
 //! It is purely informational: no decision depends on it.
 //!
 //! Invariants:
-//! - The log keeps the last [`EVENTS_MAX`] events, each with at most `TEXT_BYTES_MAX` bytes of
+//! - The log keeps the last `EVENTS_MAX` events, each with at most `TEXT_BYTES_MAX` bytes of
 //!   text. A restart clears it.
 //! - Events are numbered from 1 without gaps, so a reader can resume after any of them.
 //! - An event is dropped if the previous one of the same node and kind had the same text and is

@@ -64,7 +64,7 @@ impl LatencyWindow {
     /// Number of updates that the window covers.
     pub(crate) const SNAPSHOTS_MAX: usize = 10;
 
-    /// Adds the current counts. Returns the p99 over the last [`Self::SNAPSHOTS_MAX`] updates.
+    /// Adds the current counts. Returns the p99 over the last `SNAPSHOTS_MAX` updates.
     pub fn update(&mut self, counts: Vec<u64>) -> Option<u64> {
         let now = counts.iter().copied();
         let p99 = match self.snapshots.front() {

@@ -11,17 +11,15 @@ const PREVIOUS_RELEASE: (u32, u32) = (0, 12);
 /// Says why a member that runs `release` is outdated and what to do about it, or returns `None` if it
 /// is not. `level` is the cluster's feature level.
 pub fn why_outdated(release: &str, level: FeatureLevel) -> Option<String> {
-    let mut numbers = release.split('.');
-    let major: u32 = numbers.next()?.parse().ok()?;
-    let minor: u32 = numbers.next()?.parse().ok()?;
+    let numbers = parse(release)?;
 
-    if (major, minor) < PREVIOUS_RELEASE {
+    if numbers < PREVIOUS_RELEASE {
         let (major, minor) = PREVIOUS_RELEASE;
         Some(format!(
-            "runs release {release}, which is too old to exchange data with newer members: upgrade \
-             every node to {major}.{minor}.0 first, or stop all nodes and upgrade them together"
+            "runs release {release}, which is too old to exchange data with newer members: install \
+             {major}.{minor}.0 on every node first, or stop all nodes and upgrade them together"
         ))
-    } else if (major, minor) == PREVIOUS_RELEASE && level.is_default() {
+    } else if numbers == PREVIOUS_RELEASE && level.is_default() {
         Some(format!(
             "runs release {release} at feature level 0, so it cannot exchange data with newer \
              members: remove FEATURE_LEVEL_MAX=0 from all nodes, and start every member"
@@ -29,6 +27,16 @@ pub fn why_outdated(release: &str, level: FeatureLevel) -> Option<String> {
     } else {
         None
     }
+}
+
+/// Whether a member that runs `release` cuts off outdated members.
+pub fn is_after_previous_release(release: &str) -> bool {
+    parse(release).is_some_and(|numbers| numbers > PREVIOUS_RELEASE)
+}
+
+fn parse(release: &str) -> Option<(u32, u32)> {
+    let mut numbers = release.split('.');
+    Some((numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?))
 }
 
 #[cfg(test)]

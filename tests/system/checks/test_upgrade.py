@@ -278,13 +278,20 @@ def test_outdated(release: Release) -> None:
         assert upgraded.put("before", "1", consistency="all").ok
         del upgraded.settings["FEATURE_LEVEL_MAX"]
         upgraded.executable = program()
-        cluster.restart(upgraded, settle=False)
+        upgraded.stop()
+        upgraded.start()
 
         step = "remove FEATURE_LEVEL_MAX=0"
-        check(upgraded.put("refused", "1").outcome == "not_applied", "the new node's first write does not reach the others")
+
+        def fails_with_step(node: Node, *command: str) -> bool:
+            done = subprocess.run([program(), *command, "--host", node.url], capture_output=True, text=True, check=False)
+            return done.returncode != 0 and step in done.stderr
+
+        wait_until("the new node says why it is not ready", lambda: fails_with_step(upgraded, "health", "--ready"), 30)
+        check(upgraded.put("refused", "1").outcome == "not_applied", "its writes do not reach the others")
         check(step in pathlib.Path(upgraded.log).read_text(), "its log names the upgrade step")
-        status = [program(), "status", "--host", upgraded.url]
-        wait_until("a3 status names it", lambda: step in subprocess.run(status, capture_output=True, text=True, check=False).stderr, 10)
+        wait_until("so does a3 health", lambda: fails_with_step(upgraded, "health"), 10)
+        wait_until("so does a3 status, at any node", lambda: all(fails_with_step(node, "status") for node in cluster.nodes), 20)
         wait_until("the others are told", lambda: step in outdated[0].put("all", "1", consistency="all").body.decode(), 10)
         check(outdated[0].put("meanwhile", "1").ok, "the outdated majority still serves")
 

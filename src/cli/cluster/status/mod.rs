@@ -9,8 +9,6 @@ mod member_table;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use a3_protocol::peers::releases::why_outdated;
-use a3_types::FeatureLevel;
 use a3_types::text::pluralize;
 use clap::Args;
 use futures_util::future::join_all;
@@ -19,7 +17,7 @@ use serde_json::{Value, json};
 
 use super::health::{is_dev_fault, summary};
 use super::node_report::{self, BEHIND_PROXY_REASON, NodeReport};
-use super::{topology, zones};
+use super::{outdated, topology, zones};
 use crate::rest::cluster::{ClusterBody, HealthBody, MemberBody, TombstonesBody};
 use crate::rest::repair::{ConvergenceBody, OperationsBody};
 use crate::rest::states::{CopyStatus, GossipState, HealthStatus, OperationStatus, OwnState};
@@ -178,6 +176,10 @@ fn render(report: &StatusReport, is_wide: bool) -> String {
 
 fn health_summary(report: &StatusReport) -> String {
     let health = &report.health;
+    let outdated = outdated::describe_members(&report.cluster);
+    if !outdated.is_empty() {
+        return outdated.join("\n");
+    }
     let failures = failures(report);
 
     // A member can notice its own failure before the node that we asked hears about it.
@@ -328,6 +330,12 @@ fn prefix_rules_warning(members: &[MemberBody]) -> Option<String> {
 
 /// Lists the problems that make the command exit with code 69.
 fn failures(report: &StatusReport) -> Vec<String> {
+    // The other problems of such a cluster follow from this one.
+    let outdated = outdated::describe_members(&report.cluster);
+    if !outdated.is_empty() {
+        return outdated;
+    }
+
     // If a whole zone is down, report the zone rather than each of its members.
     let dead_zones = zones::dead_zones(&report.cluster.members);
     let mut problems: Vec<String> =
@@ -362,13 +370,7 @@ fn member_failure(member: &MemberBody, node: &NodeReport, cluster: &ClusterBody)
         return Some(format!("{id} is not ready: {}", node.failing_checks.join(", ")));
     }
     if !member.reachable {
-        let level = FeatureLevel(cluster.features);
-        return Some(
-            match member.program.as_ref().and_then(|release| why_outdated(release, level)) {
-                Some(reason) => format!("{id} {reason}"),
-                None => format!("{id} is unreachable from {}", cluster.node),
-            },
-        );
+        return Some(format!("{id} is unreachable from {}", cluster.node));
     }
 
     // If the member could not be queried, rely on the state that it last gossiped.
