@@ -199,11 +199,9 @@ fn output_of_commands_fits_the_terminal() {
     assert_eq!(header, ["BYTES", "VERSION", "TYPE", "EXPIRES", "KEY"]);
     assert_eq!(run("ls --long | wc -l").trim(), "1", "scripts get no header");
 
-    assert!(run("du").contains("keys counted: 1, "));
-    assert!(run("export keys.ndjson").contains(" B received, "));
-    run("backup --cluster backups");
-    assert!(run("backup --verify backups").contains("%), "));
-    assert!(!run("du 2>&1 | cat").contains("keys counted"), "scripts get no progress");
+    let slow_file = "(for n in $(seq 30); do echo key; sleep 0.1; done)";
+    let import = format!("sh -c '{slow_file} | {a3} import --dry-run'");
+    assert!(Terminal::start(home.path(), &import).finish().1.contains(" B sent, "));
 
     run("dev add");
     for line in ["ring", "change --wait", "dev ls", "repair --wait", "events", "config"] {

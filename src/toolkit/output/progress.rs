@@ -1,8 +1,14 @@
 //! Progress lines. They appear on stderr only if that is a terminal, and are erased on drop.
 
-use indicatif::{ProgressBar, ProgressStyle};
+use std::thread;
+use std::time::Duration;
+
+use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 
 use super::terminal::escape_controls;
+
+/// A command that ends sooner shows no progress, which would only flicker.
+const DELAY: Duration = Duration::from_millis(500);
 
 /// Returns a line that shows a number of keys and their rate.
 pub(crate) fn keys(verb: &str) -> ProgressBar {
@@ -37,6 +43,16 @@ impl StatusLine {
 }
 
 fn from_template(template: &str) -> ProgressBar {
-    let style = ProgressStyle::with_template(template);
-    style.map_or_else(|_| ProgressBar::hidden(), |style| ProgressBar::no_length().with_style(style))
+    let line = ProgressBar::hidden();
+    let Ok(style) = ProgressStyle::with_template(template) else { return line };
+    line.set_style(style);
+
+    let weak = line.downgrade();
+    thread::spawn(move || {
+        thread::sleep(DELAY);
+        if let Some(line) = weak.upgrade() {
+            line.set_draw_target(ProgressDrawTarget::stderr());
+        }
+    });
+    line
 }
