@@ -64,7 +64,7 @@ const OTHER_NODE_ADVICE: &str =
 const UNKNOWN_OUTCOME_NOTE: &str = "\n  outcome: unknown (the write may have been applied)";
 const STRICT_QUORUM_ADVICE: &str = "\n  conditional writes and the `linearizable` and `all` \
      levels need the key's home replicas (see a3 where KEY). Plain reads and writes may still \
-     work, if only with --consistency one";
+     work";
 pub(crate) const STATUS_ADVICE: &str =
     "\n  a3 status shows which members to start or repair, and what still works";
 
