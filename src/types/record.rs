@@ -16,7 +16,7 @@ use super::key::Key;
 use super::limits::CONTENT_TYPE_BYTES_MAX;
 use super::version::{Hlc, Version};
 
-/// A media type as the client sent it: visible ASCII and spaces, 1 to [`CONTENT_TYPE_BYTES_MAX`]
+/// A media type as the client sent it: visible ASCII and spaces, 1 to `CONTENT_TYPE_BYTES_MAX`
 /// bytes.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct ContentType(Bytes);

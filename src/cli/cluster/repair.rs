@@ -14,7 +14,7 @@ use crate::toolkit::CliError;
 use crate::toolkit::arguments::{parse_duration_arg, with_wait_limit};
 use crate::toolkit::client::{Client, Host, HostArgs, RestResponse, block_on};
 use crate::toolkit::error::STATUS_ADVICE;
-use crate::toolkit::output::progress::StatusLine;
+use crate::toolkit::output::progress::ProgressLine;
 use crate::toolkit::output::{self, Output, from_json};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -91,7 +91,7 @@ async fn poll_until_finished(
     response: &RestResponse,
 ) -> Result<Value, CliError> {
     let mut document = response.json()?;
-    let status_line = StatusLine::new();
+    let status_line = ProgressLine::status();
     loop {
         let operation: OperationBody = from_json(&document)?;
         if operation.state != OperationStatus::Running {

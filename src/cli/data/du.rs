@@ -17,7 +17,8 @@ use crate::rest::{encode_key, key_bytes};
 use crate::toolkit::CliError;
 use crate::toolkit::arguments::{PrefixArgs, display_key};
 use crate::toolkit::client::{Client, HostArgs, ListingLevelArgs, block_on};
-use crate::toolkit::output::{self, Output, progress};
+use crate::toolkit::output::progress::ProgressLine;
+use crate::toolkit::output::{self, Output};
 
 const EXAMPLES: &str = "Examples:
   a3 du
@@ -70,7 +71,7 @@ impl Du {
         let prefix = self.prefix.bytes();
         let mut usage = Usage { limit: self.limit.into(), ..Usage::default() };
         let mut cursor: Option<String> = None;
-        let progress = progress::keys("counted");
+        let progress = ProgressLine::keys("counted");
 
         loop {
             let page =

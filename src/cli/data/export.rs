@@ -17,7 +17,6 @@ use clap::Args;
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use hyper::header::HeaderMap;
-use indicatif::ProgressBar;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use serde::Serialize;
 use serde_json::json;
@@ -30,7 +29,8 @@ use crate::toolkit::client::{
     Host, HostArgs, ListingLevelArgs, RESPONSE_TIMEOUT, block_on, download, next_frame_with_timeout,
 };
 use crate::toolkit::output::part_file::PartFile;
-use crate::toolkit::output::{self, Output, progress};
+use crate::toolkit::output::progress::ProgressLine;
+use crate::toolkit::output::{self, Output};
 
 /// How much of each line is buffered, in case it turns out to be the final summary line.
 const LAST_LINE_BYTES_MAX: usize = 64 * 1024;
@@ -146,8 +146,8 @@ impl Export {
         let mut writer = destination.open()?;
         // On stdout, the records or the next command of a pipeline may be using the terminal.
         let progress = match writer {
-            ExportWriter::Stdout => ProgressBar::hidden(),
-            _ => progress::bytes("received", None),
+            ExportWriter::Stdout => ProgressLine::hidden(),
+            _ => ProgressLine::bytes("received", None),
         };
 
         let mut last_line = LastLineBuffer::default();

@@ -22,7 +22,6 @@ use http_body_util::{BodyExt as _, StreamBody};
 use hyper::Method;
 use hyper::body::{Frame, Incoming};
 use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderValue};
-use indicatif::ProgressBar;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode, utf8_percent_encode};
 use serde_json::Value;
 use tokio::io::AsyncReadExt as _;
@@ -37,7 +36,8 @@ use crate::toolkit::arguments::{KeyArg, key_parser};
 use crate::toolkit::client::{
     Host, HostArgs, RESPONSE_TIMEOUT, RequestBody, block_on, send_streaming, with_timeout,
 };
-use crate::toolkit::output::{self, Output, from_json, progress};
+use crate::toolkit::output::progress::ProgressLine;
+use crate::toolkit::output::{self, Output, from_json};
 
 const READ_BUFFER_BYTES: usize = 64 * 1024;
 /// How long the upload may stall on an open connection before the command fails.
@@ -199,7 +199,7 @@ impl Import {
         let host = &self.target.host;
         // The total size is known only for a regular file, not for a pipe.
         let total = file.metadata().ok().filter(Metadata::is_file).map(|metadata| metadata.len());
-        let progress = progress::bytes("sent", total);
+        let progress = ProgressLine::bytes("sent", total);
 
         let bytes_sent = Arc::new(AtomicU64::new(0));
         let response = send_streaming(
@@ -280,7 +280,7 @@ fn report_failure(status: u16, body: &[u8]) -> CliError {
 async fn with_progress<T>(
     response: impl Future<Output = Result<T, CliError>>,
     bytes_sent: &AtomicU64,
-    progress: ProgressBar,
+    progress: ProgressLine,
     host: &Host,
 ) -> Result<T, CliError> {
     tokio::pin!(response);
@@ -434,7 +434,7 @@ mod tests {
             sleep(time).await;
             Ok(7)
         };
-        let progress = ProgressBar::hidden;
+        let progress = ProgressLine::hidden;
 
         let soon = after(Duration::from_secs(14 * 60));
         assert_eq!(with_progress(soon, &bytes_sent, progress(), &host).await, Ok(7));

@@ -11,7 +11,8 @@ use crate::rest::records::{ItemBody, PageBody};
 use crate::rest::{encode_key, key_bytes};
 use crate::toolkit::CliError;
 use crate::toolkit::client::{Client, Host, ListingLevelArgs, fetch, timeout_parameter};
-use crate::toolkit::output::{Output, from_json, progress};
+use crate::toolkit::output::progress::ProgressLine;
+use crate::toolkit::output::{Output, from_json};
 
 /// How many bytes of values one batch may delete. A node has to read a large value in order to free
 /// it, and must finish the whole batch within one timeout.
@@ -91,7 +92,7 @@ impl PrefixDeletion<'_> {
     /// Deletes the keys. `counts` is updated after each batch, so it is useful even after an error.
     pub(in crate::cli) async fn run(&self, counts: &mut DeletionCounts) -> Result<(), CliError> {
         let mut cursor: Option<String> = None;
-        let progress = progress::keys("deleted");
+        let progress = ProgressLine::keys("deleted");
 
         loop {
             let page = self.next_page(cursor.as_deref()).await?;

@@ -35,7 +35,8 @@ use crate::toolkit::client::{
     send_streaming,
 };
 use crate::toolkit::output::part_file::PartFile;
-use crate::toolkit::output::{self, Output, progress};
+use crate::toolkit::output::progress::ProgressLine;
+use crate::toolkit::output::{self, Output};
 
 /// How long a node may take to copy and verify its database before it starts to respond.
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(3600);
@@ -223,7 +224,7 @@ async fn receive_and_verify(
 
     let mut sha256 = Context::new(&SHA256);
     let mut bytes = 0;
-    let progress = progress::bytes("received", None);
+    let progress = ProgressLine::bytes("received", None);
     while let Some(frame) = next_frame_with_timeout(FRAME_TIMEOUT, host, body.frame()).await? {
         let frame = frame
             .map_err(|e| unavailable(format!("the backup was interrupted: {}", root_cause(&e))))?;

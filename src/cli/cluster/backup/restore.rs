@@ -37,7 +37,8 @@ use crate::toolkit::arguments::{KeyArg, display_key, key_parser};
 use crate::toolkit::client::{
     Client, Host, RequestBody, credentials, fetch, root_cause, send_streaming,
 };
-use crate::toolkit::output::{self, Output, ask_yes_no, progress};
+use crate::toolkit::output::progress::ProgressLine;
+use crate::toolkit::output::{self, Output, ask_yes_no};
 
 /// How long the import of a single part may take.
 const PART_TIMEOUT: Duration = Duration::from_secs(15 * 60);
@@ -267,7 +268,7 @@ impl Restore<'_> {
         let lists_keys = self.args.dry_run && !self.output.is_json();
         let mut comparison = Comparison::new(&self.client, self.host, &self.prefixes);
         let total = Some(self.backup.manifest.total_bytes());
-        let progress = progress::bytes("compared", total);
+        let progress = ProgressLine::bytes("compared", total);
         let mut bytes = 0;
 
         for part in &self.backup.manifest.parts {

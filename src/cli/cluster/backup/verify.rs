@@ -8,7 +8,8 @@ use serde_json::json;
 
 use super::directory::{ClusterBackup, Manifest, TOKENS_FILE};
 use crate::toolkit::CliError;
-use crate::toolkit::output::{self, Output, progress};
+use crate::toolkit::output::progress::ProgressLine;
+use crate::toolkit::output::{self, Output};
 
 /// The damaged files in a backup, as pairs of file name and error.
 pub(super) struct DamagedFiles(Vec<(String, CliError)>);
@@ -17,7 +18,7 @@ impl DamagedFiles {
     /// Reads every file in the backup and checks it against the manifest.
     pub(super) fn scan(backup: &ClusterBackup) -> Self {
         let ClusterBackup { path, manifest } = backup;
-        let progress = progress::bytes("checked", Some(manifest.total_bytes()));
+        let progress = ProgressLine::bytes("checked", Some(manifest.total_bytes()));
 
         let mut damaged = Vec::new();
         let mut bytes = 0_u64;

@@ -20,7 +20,7 @@ use crate::toolkit::CliError;
 use crate::toolkit::arguments::{parse_duration_arg, with_wait_limit};
 use crate::toolkit::client::membership::check_cluster_id;
 use crate::toolkit::client::{Client, Host, HostArgs, block_on, fetch, with_timeout};
-use crate::toolkit::output::progress::StatusLine;
+use crate::toolkit::output::progress::ProgressLine;
 use crate::toolkit::output::{self, Output, from_json};
 
 const CHANGE_PATH: &str = "/cluster/change";
@@ -86,7 +86,7 @@ pub(super) async fn wait_until_finished(
     let mut change = started.clone();
     let mut inferred = None;
     let mut failed_polls = 0;
-    let status_line = StatusLine::new();
+    let status_line = ProgressLine::status();
 
     loop {
         status_line.show(&progress_line(&from_json(&change)?));
