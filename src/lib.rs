@@ -20,11 +20,14 @@
 //! ```
 //!
 //! Each layer is a directory in `src/` and may use the layers below it. Only `server` connects
-//! `storage`, `mesh` and `node`. More modules support the layers: [`config`] defines the settings,
-//! [`rest`] defines the JSON documents that `http` writes and `cli` reads, [`system`] provides the
-//! real clock, randomness and tasks, [`security`] manages the cluster's CA and certificates,
-//! `formats` parses the CSV and JSON files that `http` imports, and `toolkit` has the REST client,
-//! output and errors that `cli` and `lab` share.
+//! `storage`, `mesh` and `node`. These modules support the layers:
+//!
+//! - [`config`] defines the settings.
+//! - [`rest`] defines the JSON documents that `http` writes and `cli` reads.
+//! - [`system`] provides the real clock, randomness and tasks.
+//! - [`security`] manages the cluster's CA and certificates.
+//! - `formats` parses the CSV and JSON files that `http` imports.
+//! - `toolkit` has the REST client, output and errors that `cli` and `lab` share.
 //!
 //! The lab runs clusters, faults and lessons on one machine, and the [`a3_timeline`] crate records and
 //! draws what happens to each key there. **To learn how the store works, you can skip both.** The

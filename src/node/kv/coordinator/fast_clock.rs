@@ -1,8 +1,8 @@
 //! Keeps a write that fails on a node with a fast clock from beating its client's later writes.
 //!
 //! Suppose that n1's clock is 3 s ahead, and n1 is cut off. It stores a write, which then fails. The
-//! client retries on n2 and then writes a second value. Both writes get lower timestamps than the
-//! failed attempt, which wins when the partition heals.
+//! client sends the write again to n2, and later overwrites the value. Both writes get lower
+//! timestamps than the failed attempt, which wins when the partition heals.
 //!
 //! So n1 first lets a quorum hear its clock. If it cannot, the write is stored nowhere. If it can,
 //! that quorum's clocks have passed the write's timestamp. This costs a round trip, so it is done only
