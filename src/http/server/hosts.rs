@@ -17,6 +17,8 @@ use crate::http::request::sender::ConnectionAddresses;
 const PRIVATE_DOMAINS: &[&str] = &["localhost", "local", "internal", "test", "home.arpa"];
 /// The port to assume if the `Host` header does not specify one.
 const DEFAULT_PORT: u16 = 80;
+/// The ports of HTTP and HTTPS, on which reverse proxies listen.
+const PROXY_PORTS: [u16; 2] = [DEFAULT_PORT, 443];
 
 impl ConnectionAddresses {
     pub(super) fn from_request<B>(request: &Request<B>) -> Option<Self> {
@@ -88,10 +90,10 @@ impl HostAllowlist {
 
     /// Returns the request's host name if it must be rejected.
     ///
-    /// Unless HTTP_HOSTS is set, we only check requests that arrive on loopback and name our own
-    /// port. DNS rebinding cannot change the port, so a different port means that a local proxy
-    /// forwarded the request. Note that connections to a published container port do not arrive on
-    /// loopback.
+    /// Unless HTTP_HOSTS is set, we only check requests that arrive on loopback, which those to a
+    /// published container port do not. DNS rebinding cannot change the port, so a request that
+    /// names a proxy's port instead of ours has come through a local reverse proxy, and is exempt.
+    /// Any other port may be a tunnel such as `ssh -L`, which a web page can reach.
     pub(super) fn unknown_host<'a>(
         &self,
         authority: &'a str,
@@ -99,7 +101,8 @@ impl HostAllowlist {
     ) -> Option<&'a str> {
         let (host, port) = split_authority(authority);
         let is_local = |address: SocketAddr| {
-            address.ip().to_canonical().is_loopback() && address.port() == port
+            let is_proxied = address.port() != port && PROXY_PORTS.contains(&port);
+            address.ip().to_canonical().is_loopback() && !is_proxied
         };
         let is_checked = self.is_strict || local.is_some_and(is_local);
         (is_checked && !self.is_known(host)).then_some(host)
@@ -194,6 +197,12 @@ mod tests {
     }
 
     #[test]
+    fn public_host_names_are_rejected_through_a_tunnel_on_another_port() {
+        assert!(!accepts(&[], "evil.example:9001", LOOPBACK));
+        assert!(accepts(&[], "localhost:9001", LOOPBACK));
+    }
+
+    #[test]
     fn host_without_port_means_port_80() {
         for authority in ["evil.example", "evil.example:", "evil.example:80"] {
             assert!(!accepts(&[], authority, "127.0.0.1:80"), "{authority}");
@@ -206,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn other_ports_and_addresses_are_open_unless_hosts_are_listed() {
+    fn proxy_ports_and_other_addresses_are_open_unless_hosts_are_listed() {
         let evil = [
             ("app.example:443", LOOPBACK),
             ("evil.example:8001", "10.0.0.1:8001"),
