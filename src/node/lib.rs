@@ -100,6 +100,7 @@ pub struct Node {
     slot_transfer: Arc<SlotTransfer>,
     rollback: Arc<RollbackDetector>,
     change_driver: Arc<ChangeDriver>,
+    window_capacity: kv::window::WindowCapacity,
     lister: Lister,
     watches: Arc<Watches>,
     bootstrap: Arc<Bootstrap>,
@@ -143,6 +144,7 @@ impl Node {
 
         let node = Arc::new(Self {
             identity: parts.store.identity(),
+            window_capacity: kv::window::WindowCapacity::new(parts.options.memory.operations),
             lister: Lister::new(&parts, &coordinator, &consensus),
             watches: Watches::new(&parts, &consensus),
             rollback: RollbackDetector::new(&parts),

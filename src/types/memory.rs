@@ -32,8 +32,8 @@ pub struct MemoryPlan {
     pub connections: usize,
     /// The maximum number of concurrent requests.
     pub requests: usize,
-    /// The maximum number of concurrent single-key operations. Reads, writes and batches are
-    /// counted separately, each against this maximum.
+    /// The maximum number of concurrent single-key operations. Reads, writes, batches and the
+    /// wide windows of bulk work are counted separately, each against this maximum.
     pub operations: usize,
     /// The maximum number of listing pages that are built concurrently.
     pub pages: usize,

@@ -1,7 +1,7 @@
 //! `POST /import`: imports any number of lines.
 //!
 //! Invariants:
-//! - Only one partial line and the lines being written are kept in memory (see
+//! - Only one partial line and a bounded backlog of lines are kept in memory (see
 //!   `a3_node::kv::import`), so a fast client has to wait. This memory is reserved from the request
 //!   body budget. The reservation grows while a line exceeds the current value size limit. With
 //!   `key_column`, the import also keeps hashes of the first million keys.
@@ -224,10 +224,10 @@ fn import_response(
 
     let (problem, stopped_at) = match error {
         ImportError::Source(problem) => (problem, None),
-        ImportError::Line { number, failure } => {
+        ImportError::Line { number, failure, first_unwritten } => {
             let problem = failure_problem(FailedOperation::Import, failure, None)
                 .with_context(&format!("failed to write line {number}"));
-            (problem, Some(number))
+            (problem, Some(first_unwritten))
         }
     };
     let summary = ImportBody { complete: false, stopped_at, ..summary };

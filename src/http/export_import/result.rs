@@ -77,15 +77,20 @@ impl ImportTally {
         self.body.lines += 1;
         self.body.refused += 1;
 
-        if self.body.problems.len() < PROBLEMS_MAX {
+        // Lines finish out of order, and the result lists the earliest.
+        let problems = &mut self.body.problems;
+        let position = problems.partition_point(|problem| problem.line <= line);
+        if position < PROBLEMS_MAX {
             let LineError { code, detail, key } = error;
             let truncate = |text: String| text.chars().take(TEXT_CHARS_MAX).collect::<String>();
-            self.body.problems.push(LineProblem {
+            let problem = LineProblem {
                 line,
                 key: key.map(truncate),
                 code: code.kind().name.to_owned(),
                 detail: truncate(detail),
-            });
+            };
+            problems.insert(position, problem);
+            problems.truncate(PROBLEMS_MAX);
         }
     }
 
@@ -134,7 +139,6 @@ impl ImportTally {
         }
 
         self.body.complete = self.body.why_incomplete.is_empty();
-        self.body.problems.sort_by_key(|problem| problem.line);
         self.body
     }
 }

@@ -11,7 +11,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use a3_node::kv::batch::CONCURRENT_KEYS;
+use a3_node::kv::window::NARROW_WINDOW_KEYS;
 use a3_node::shared::deadline::Deadline;
 use a3_protocol::peers::patience::Timeout;
 use a3_types::Level;
@@ -90,7 +90,7 @@ impl AdmissionControl {
             // Estimate the number from the body's size. Parsing the batch now would tie up more
             // memory during the wait for a permit.
             Scope::Batch { bytes } => {
-                let concurrency = (bytes / OPERATION_BYTES_MIN).clamp(1, CONCURRENT_KEYS);
+                let concurrency = (bytes / OPERATION_BYTES_MIN).clamp(1, NARROW_WINDOW_KEYS);
                 Some((&self.batch_operation_limit, concurrency))
             }
         }

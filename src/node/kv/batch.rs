@@ -15,19 +15,18 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use a3_types::limits::SMALL_VALUE_BYTES_MAX;
 use a3_types::{Key, Level};
-use futures_util::stream::{self, StreamExt};
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::Instant;
 
 use super::request::{ConditionalPut, Failure, Get, ReadResult, Receipt, Write};
+use super::window::{NARROW_WINDOW_KEYS, Weight};
 use crate::Node;
 
-/// How many keys a batch works on concurrently.
-pub const CONCURRENT_KEYS: usize = 64;
 /// The maximum number of conditional writes to one key that are sent in a single message. This
 /// limits the size of the reply, which may contain a small value for each write.
 const SEQUENCE_LENGTH_MAX: usize = 32;
 /// A batch starts no more reads once it has read this many bytes. The reads that are already
-/// running can exceed the limit by up to [`CONCURRENT_KEYS`] values.
+/// running can exceed the limit by up to [`NARROW_WINDOW_KEYS`] values.
 const BATCH_READ_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 #[derive(Clone, Debug)]
@@ -42,6 +41,15 @@ impl BatchOperation {
             BatchOperation::Get(get) => &get.key,
             BatchOperation::Write(Write::Plain(put)) => &put.key,
             BatchOperation::Write(Write::Conditional(put)) => &put.key,
+        }
+    }
+
+    /// Returns the weight as far as it is known in advance. That of a read depends on its result.
+    fn weight(&self) -> Weight {
+        match self {
+            BatchOperation::Get(_) => Weight::Light,
+            BatchOperation::Write(Write::Plain(put)) => Weight::of_value(put.content.size()),
+            BatchOperation::Write(Write::Conditional(_)) => Weight::Heavy,
         }
     }
 }
@@ -66,6 +74,26 @@ pub enum BatchError {
     ResponseFull,
 }
 
+/// Enforces [`BATCH_READ_BYTES_MAX`].
+#[derive(Default)]
+struct ReadBudget {
+    bytes_read: AtomicUsize,
+    /// How many values have arrived since the limit was reached.
+    late_values: AtomicUsize,
+}
+
+impl ReadBudget {
+    fn is_spent(&self) -> bool {
+        self.bytes_read.load(Ordering::Relaxed) >= BATCH_READ_BYTES_MAX
+    }
+
+    /// Counts a value that has been read, and returns whether the batch may return it.
+    fn admit(&self, value: &[u8]) -> bool {
+        self.bytes_read.fetch_add(value.len(), Ordering::Relaxed) < BATCH_READ_BYTES_MAX
+            || self.late_values.fetch_add(1, Ordering::Relaxed) < NARROW_WINDOW_KEYS
+    }
+}
+
 impl Node {
     /// Executes the operations and returns their results in the same order. No operation starts
     /// after the deadline. `reserve_memory` returns whether a value fits into the response.
@@ -75,17 +103,32 @@ impl Node {
         deadline: Instant,
         reserve_memory: impl Fn(&[u8]) -> bool,
     ) -> Vec<Result<BatchResult, BatchError>> {
-        let bytes_read = AtomicUsize::new(0);
-        let groups = group_by_key(operations).into_iter().map(|group| async {
+        let read_budget = ReadBudget::default();
+        let execute_group = async |group: Vec<(usize, BatchOperation)>| {
             let (indexes, operations): (Vec<_>, Vec<_>) = group.into_iter().unzip();
+            let weight =
+                operations.iter().map(BatchOperation::weight).fold(Weight::Light, Ord::max);
             let results =
-                self.execute_in_order(operations, deadline, &bytes_read, &reserve_memory).await;
-            indexes.into_iter().zip(results)
-        });
-        let results: Vec<_> =
-            stream::iter(groups).buffer_unordered(CONCURRENT_KEYS).collect().await;
+                self.execute_in_order(operations, deadline, &read_budget, &reserve_memory).await;
+            let weight = results.iter().map(result_weight).fold(weight, Ord::max);
+            (indexes.into_iter().zip(results), weight)
+        };
 
-        let mut results: Vec<_> = results.into_iter().flatten().collect();
+        let mut results = Vec::with_capacity(operations.len());
+        let mut groups = group_by_key(operations).into_iter();
+        let mut window = self.window_capacity.open(groups.len());
+        let mut in_flight = FuturesUnordered::new();
+        loop {
+            let room = window.size().saturating_sub(in_flight.len());
+            for group in groups.by_ref().take(room) {
+                in_flight.push(execute_group(group));
+            }
+
+            let Some((group_results, weight)) = in_flight.next().await else { break };
+            window.on_finished(weight);
+            results.extend(group_results);
+        }
+
         results.sort_unstable_by_key(|(index, _)| *index);
         results.into_iter().map(|(_, result)| result).collect()
     }
@@ -96,7 +139,7 @@ impl Node {
         &self,
         operations: Vec<BatchOperation>,
         deadline: Instant,
-        bytes_read: &AtomicUsize,
+        read_budget: &ReadBudget,
         reserve_memory: &impl Fn(&[u8]) -> bool,
     ) -> Vec<Result<BatchResult, BatchError>> {
         let mut results = Vec::with_capacity(operations.len());
@@ -105,7 +148,7 @@ impl Node {
             // Run one operation on its own first. The following conditional writes are sent
             // together only if its result shows that the key's replicas are available.
             let result =
-                self.execute_operation(operation, deadline, bytes_read, reserve_memory).await;
+                self.execute_operation(operation, deadline, read_budget, reserve_memory).await;
             let has_failed =
                 matches!(&result, Err(BatchError::Failed(f)) if !f.kind.is_normal_result());
             results.push(result);
@@ -131,7 +174,7 @@ impl Node {
         &self,
         operation: BatchOperation,
         deadline: Instant,
-        bytes_read: &AtomicUsize,
+        read_budget: &ReadBudget,
         reserve_memory: &impl Fn(&[u8]) -> bool,
     ) -> Result<BatchResult, BatchError> {
         if Instant::now() >= deadline {
@@ -139,22 +182,25 @@ impl Node {
         }
 
         match operation {
-            BatchOperation::Get(_)
-                if bytes_read.load(Ordering::Relaxed) >= BATCH_READ_BYTES_MAX =>
-            {
-                Err(BatchError::ResponseFull)
-            }
+            BatchOperation::Get(_) if read_budget.is_spent() => Err(BatchError::ResponseFull),
             BatchOperation::Get(get) => {
                 let deadline = get.deadline.at;
                 let found = self.get(get, || deadline).await.map_err(BatchError::Failed)?;
-                bytes_read.fetch_add(found.value().len(), Ordering::Relaxed);
-                let fits = reserve_memory(found.value());
+                let fits = read_budget.admit(found.value()) && reserve_memory(found.value());
                 if fits { Ok(BatchResult::Found(found)) } else { Err(BatchError::ResponseFull) }
             }
             BatchOperation::Write(write) => {
                 self.write(write).await.map(BatchResult::Wrote).map_err(BatchError::Failed)
             }
         }
+    }
+}
+
+fn result_weight(result: &Result<BatchResult, BatchError>) -> Weight {
+    match result {
+        Ok(BatchResult::Found(found)) => Weight::of_value(found.value().len()),
+        Ok(BatchResult::Wrote(_)) => Weight::Light,
+        Err(_) => Weight::Heavy,
     }
 }
 
@@ -204,6 +250,14 @@ mod tests {
             level: Level::Quorum,
             deadline: deadline.into(),
         }))
+    }
+
+    #[test]
+    fn wide_window_of_large_values_overshoots_no_further_than_a_narrow_one() {
+        let budget = ReadBudget::default();
+        let value = vec![0; 1024 * 1024];
+        let admitted = (0..1000).filter(|_| budget.admit(&value)).count();
+        assert_eq!(admitted, 16 + NARROW_WINDOW_KEYS);
     }
 
     #[tokio::test(start_paused = true)]

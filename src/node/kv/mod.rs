@@ -10,3 +10,4 @@ pub mod import;
 pub(crate) mod replica;
 pub mod request;
 mod tools;
+pub mod window;

@@ -45,6 +45,16 @@ impl NewContent {
         NewContent::Value { bytes: bytes.into(), content_type: None, ttl: None }
     }
 
+    /// Returns the combined size of the value and content type in bytes.
+    pub fn size(&self) -> usize {
+        match self {
+            NewContent::Value { bytes, content_type, .. } => {
+                bytes.len() + content_type.as_ref().map_or(0, |c| c.bytes().len())
+            }
+            NewContent::Tombstone => 0,
+        }
+    }
+
     /// Converts stored content, replacing its expiry time with `ttl`.
     pub fn from_content(content: Content, ttl: Option<Ttl>) -> Self {
         match content {
@@ -139,11 +149,9 @@ impl Edit {
     /// Returns the combined size of the value and content type in bytes.
     pub fn size(&self) -> usize {
         match self {
-            Edit::Write(NewContent::Value { bytes, content_type, .. }) => {
-                bytes.len() + content_type.as_ref().map_or(0, |c| c.bytes().len())
-            }
+            Edit::Write(content) => content.size(),
             Edit::Update { update, .. } => update.size(),
-            Edit::Write(NewContent::Tombstone) | Edit::Touch { .. } => 0,
+            Edit::Touch { .. } => 0,
         }
     }
 

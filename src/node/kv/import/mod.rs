@@ -1,40 +1,35 @@
 //! Imports: a stream of lines, each with a record to write.
 //!
 //! The coordinator and `protocol::quorum::import` decide how a record with a version is written.
-//! This module schedules the lines and retries them.
+//! `schedule` decides when each line is written, and `line` retries it.
 //!
 //! Invariants:
-//! - Lines with the same key are written in order. Up to `CONCURRENT_KEYS` different keys are
-//!   written concurrently.
-//! - An import buffers at most `BUFFERED_LINES_MAX` lines and about [`BUFFERED_BYTES_MAX`] bytes of
-//!   values. A single large line may exceed the byte limit.
 //! - If a line cannot be written within [`LINE_TIMEOUT`] plus the time to transfer its value, the
-//!   import fails. Lines in progress are completed and counted.
+//!   import fails.
 //! - A failed import is safe to retry, because importing a line with a version is idempotent.
 
 mod line;
+mod schedule;
 
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use a3_ports::metrics;
-use a3_types::{Content, Hlc, Key, Level, Version};
+use a3_types::{Content, Hlc, Key, Level, Slot, Version};
 use futures_util::future::BoxFuture;
-use futures_util::stream::{FuturesUnordered, Stream, StreamExt};
+use futures_util::stream::Stream;
 
 pub use super::coordinator::SkipReason;
 use super::request::{Failure, FailureKind, NewContent};
+use super::window::NARROW_WINDOW_KEYS;
 use crate::Node;
+pub use schedule::BUFFERED_BYTES_MAX;
+use schedule::{FinishedLine, write_lines};
 
-const CONCURRENT_KEYS: usize = 64;
-/// The maximum number of lines in memory, whether in progress or waiting for an earlier line with
-/// the same key.
-const BUFFERED_LINES_MAX: usize = 1024;
-/// An import pauses reading its input once the buffered values reach this many bytes.
-pub const BUFFERED_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// The most keys that an import writes at once. Other clients' writes queue behind them.
+const WIDE_WINDOW_KEYS: usize = 256;
 /// How long a line is retried while too few replicas are reachable.
 pub const LINE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -60,8 +55,7 @@ impl ImportLine {
     pub fn bytes(&self) -> usize {
         match &self.entry {
             ImportEntry::Exact { content, .. } => content.size(),
-            ImportEntry::New { content: NewContent::Value { bytes, .. }, .. } => bytes.len(),
-            ImportEntry::New { content: NewContent::Tombstone, .. } => 0,
+            ImportEntry::New { content, .. } => content.size(),
         }
     }
 }
@@ -144,8 +138,9 @@ pub enum LineRefusal {
 /// Why an import stopped before its last line.
 #[derive(Debug)]
 pub enum ImportError<E> {
-    /// This line could not be written.
-    Line { number: u64, failure: Failure },
+    /// The line `number` could not be written. Lines are written out of order, so an earlier one
+    /// may not have been tried. All lines before `first_unwritten` are done.
+    Line { number: u64, failure: Failure, first_unwritten: u64 },
     /// Reading the input failed.
     Source(E),
 }
@@ -161,16 +156,20 @@ impl Node {
         options: Options,
         mut on_result: impl FnMut(ImportLine, LineResult),
     ) -> Result<(), ImportError<E>> {
-        // Do not start any more lines once the node is stopping.
-        let lines = lines.map(|line| match line {
-            Ok(line) if self.is_stopping() => {
-                let failure = Failure::unsent(FailureKind::NotReady, Level::Quorum);
-                Err(ImportError::Line { number: line.number, failure })
-            }
-            line => line.map_err(ImportError::Source),
+        let window = self.window_capacity.open(match options.new_writes {
+            WriteMode::Quorum | WriteMode::Linearizable => WIDE_WINDOW_KEYS,
+            // Each of these lines runs Paxos.
+            WriteMode::IfAbsent => NARROW_WINDOW_KEYS,
         });
+        // Without a topology the lines fail, so their order does not matter.
+        let ring = self.parts.routing.ring();
+        let slot_of = |key: &Key| ring.as_ref().map_or(Slot(0), |ring| ring.token(key).slot());
+
         let write_line = |line: ImportLine| -> BoxFuture<'_, FinishedLine> {
             Box::pin(async move {
+                if self.is_stopping() {
+                    return (line, Err(Failure::unsent(FailureKind::NotReady, Level::Quorum)));
+                }
                 let result = self.import_line(&line, options).await;
                 (line, result)
             })
@@ -190,112 +189,7 @@ impl Node {
             on_result(line, result);
         };
 
-        write_lines(lines, write_line, count_and_report).await
-    }
-}
-
-/// Writes the lines concurrently and reports their results. The first failure stops the import.
-async fn write_lines<'a, E>(
-    lines: impl Stream<Item = Result<ImportLine, ImportError<E>>> + Unpin,
-    write_line: impl Fn(ImportLine) -> BoxFuture<'a, FinishedLine>,
-    mut on_result: impl FnMut(ImportLine, LineResult),
-) -> Result<(), ImportError<E>> {
-    let mut lines = lines.fuse();
-    let mut in_flight = LinesInFlight {
-        write_line,
-        futures: FuturesUnordered::new(),
-        queued_by_key: BTreeMap::new(),
-        line_count: 0,
-        bytes: 0,
-    };
-    let mut first_error = None;
-    let mut is_input_closed = false;
-
-    loop {
-        is_input_closed |= first_error.is_some();
-        if is_input_closed && in_flight.futures.is_empty() {
-            return first_error.map_or(Ok(()), Err);
-        }
-
-        let can_read_more = !is_input_closed && in_flight.has_capacity();
-        tokio::select! {
-            biased;
-            Some((line, result)) = in_flight.futures.next() => {
-                // If reading the input failed, the lines that were already read are still written.
-                // If a write failed, no more lines are started.
-                let has_failed = matches!(first_error, Some(ImportError::Line { .. }));
-                in_flight.finish(&line, !has_failed);
-                match result {
-                    Ok(result) => on_result(line, result),
-                    Err(failure) => {
-                        let error = ImportError::Line { number: line.number, failure };
-                        keep_earliest_error(&mut first_error, error);
-                    }
-                }
-            }
-            next = lines.next(), if can_read_more => match next {
-                Some(Ok(line)) => in_flight.push(line),
-                Some(Err(error)) => keep_earliest_error(&mut first_error, error),
-                None => is_input_closed = true,
-            },
-        }
-    }
-}
-
-/// Keeps the error with the lowest line number, so that a client can resume there without a gap.
-fn keep_earliest_error<E>(first_error: &mut Option<ImportError<E>>, other: ImportError<E>) {
-    match (&first_error, &other) {
-        (Some(ImportError::Line { number, .. }), ImportError::Line { number: later, .. })
-            if number <= later => {}
-        (Some(ImportError::Line { .. }), ImportError::Source(_)) => {}
-        _ => *first_error = Some(other),
-    }
-}
-
-type FinishedLine = (ImportLine, Result<LineResult, Failure>);
-
-/// The lines that have been read but not yet written.
-struct LinesInFlight<'a, W> {
-    write_line: W,
-    futures: FuturesUnordered<BoxFuture<'a, FinishedLine>>,
-    /// For each key with a line in progress, the lines that are queued behind it.
-    queued_by_key: BTreeMap<Key, VecDeque<ImportLine>>,
-    line_count: usize,
-    bytes: usize,
-}
-
-impl<'a, W: Fn(ImportLine) -> BoxFuture<'a, FinishedLine>> LinesInFlight<'a, W> {
-    fn has_capacity(&self) -> bool {
-        self.futures.len() < CONCURRENT_KEYS
-            && self.line_count < BUFFERED_LINES_MAX
-            && self.bytes < BUFFERED_BYTES_MAX
-    }
-
-    fn push(&mut self, line: ImportLine) {
-        self.line_count += 1;
-        self.bytes += line.bytes();
-
-        match self.queued_by_key.get_mut(&line.key) {
-            Some(waiting) => waiting.push_back(line),
-            None => {
-                self.queued_by_key.insert(line.key.clone(), VecDeque::new());
-                self.futures.push((self.write_line)(line));
-            }
-        }
-    }
-
-    /// Removes a finished line. If `start_next` is true, starts the next line for the same key.
-    fn finish(&mut self, line: &ImportLine, start_next: bool) {
-        self.line_count -= 1;
-        self.bytes -= line.bytes();
-
-        if start_next
-            && let Some(next) = self.queued_by_key.get_mut(&line.key).and_then(VecDeque::pop_front)
-        {
-            self.futures.push((self.write_line)(next));
-        } else {
-            self.queued_by_key.remove(&line.key);
-        }
+        write_lines(lines, window, slot_of, write_line, count_and_report).await
     }
 }
 

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use futures_util::{FutureExt, stream};
 use parking_lot::Mutex;
 
+use super::schedule::BUFFERED_LINES_MAX;
 use super::*;
+use crate::kv::window::WindowCapacity;
 
 fn line(number: u64, key: &str, bytes: usize) -> ImportLine {
     let content = NewContent::value(vec![0; bytes]);
@@ -14,6 +16,11 @@ fn line(number: u64, key: &str, bytes: usize) -> ImportLine {
         key: Key::new(key.to_owned()).unwrap(),
         entry: ImportEntry::New { content, expires_at_ms: None },
     }
+}
+
+/// Spreads numeric keys over ten slots by their last digit.
+fn slot_of(key: &Key) -> Slot {
+    Slot(key.as_bytes().last().map_or(0, |digit| digit % 10))
 }
 
 fn failure() -> Failure {
@@ -30,7 +37,7 @@ struct Activity {
 
 /// Runs an import whose writes only yield a few times. Later lines tend to finish first.
 async fn run_import(
-    lines: impl Stream<Item = Result<ImportLine, ImportError<&'static str>>> + Unpin,
+    lines: impl Stream<Item = Result<ImportLine, &'static str>> + Unpin,
     fails: impl Fn(u64) -> bool + Send + Sync + Copy + 'static,
 ) -> (Result<(), ImportError<&'static str>>, Vec<u64>, Activity) {
     let activity = Arc::new(Mutex::new(Activity::default()));
@@ -54,14 +61,16 @@ async fn run_import(
     };
 
     let mut finished = Vec::new();
-    let result = write_lines(lines, work, |line, _| finished.push(line.number)).await;
+    let capacity = WindowCapacity::new(0);
+    let on_result = |line: ImportLine, _| finished.push(line.number);
+    let result = write_lines(lines, capacity.open(0), slot_of, work, on_result).await;
     let activity = std::mem::take(&mut *activity.lock());
     (result, finished, activity)
 }
 
 fn stream_of(
     lines: Vec<ImportLine>,
-) -> impl Stream<Item = Result<ImportLine, ImportError<&'static str>>> + Unpin {
+) -> impl Stream<Item = Result<ImportLine, &'static str>> + Unpin {
     stream::iter(lines.into_iter().map(Ok))
 }
 
@@ -79,7 +88,7 @@ async fn lines_run_in_order_per_key_and_in_parallel_across_keys() {
 
     let lines = (1..=300).map(|n| line(n, &n.to_string(), 1)).collect();
     let (_, finished, activity) = run_import(stream_of(lines), |_| false).await;
-    assert_eq!((finished.len(), activity.running_max), (300, CONCURRENT_KEYS));
+    assert_eq!((finished.len(), activity.running_max), (300, NARROW_WINDOW_KEYS));
 }
 
 #[tokio::test]
@@ -93,12 +102,13 @@ async fn import_stops_reading_at_its_memory_and_line_limits() {
     let counter = Arc::clone(&lines_read);
     let endless = stream::iter((1..).map(move |n| {
         *counter.lock() = n;
-        Ok::<_, ImportError<&'static str>>(line(n, "a", 1))
+        Ok::<_, &'static str>(line(n, "a", 1))
     }));
 
     let work =
         |_: ImportLine| -> BoxFuture<'static, FinishedLine> { std::future::pending().boxed() };
-    let import = write_lines(endless, work, |_, _| ());
+    let capacity = WindowCapacity::new(0);
+    let import = write_lines(endless, capacity.open(0), slot_of, work, |_, _| ());
     tokio::pin!(import);
     assert!(futures_util::poll!(&mut import).is_pending());
     assert_eq!(*lines_read.lock(), BUFFERED_LINES_MAX as u64);
@@ -125,7 +135,31 @@ async fn earliest_failed_line_is_reported_once_started_lines_end() {
 async fn complete_lines_are_imported_before_a_source_error() {
     let lines = (1..=9).map(|n| Ok(line(n, "a", 1)));
     let (result, finished, _) =
-        run_import(stream::iter(lines.chain([Err(ImportError::Source("gone"))])), |_| false).await;
+        run_import(stream::iter(lines.chain([Err("gone")])), |_| false).await;
     assert!(matches!(result, Err(ImportError::Source("gone"))));
     assert_eq!(finished, [1, 2, 3, 4, 5, 6, 7, 8, 9]);
+}
+
+#[tokio::test]
+async fn waiting_lines_are_written_slot_by_slot() {
+    let lines = (1..=1000).map(|n| line(n, &n.to_string(), 1)).collect();
+    let (_, finished, activity) = run_import(stream_of(lines), |_| false).await;
+    assert_eq!(finished.len(), 1000);
+
+    let slots_visited = activity.started[200..].chunk_by(|a, b| a % 10 == b % 10).count();
+    assert!(slots_visited <= 20, "{slots_visited}");
+}
+
+#[tokio::test]
+async fn failed_import_names_the_first_line_that_it_has_not_written() {
+    for key_count in [1000, 90] {
+        let lines = (1..=1000).map(|n| line(n, &(n % key_count).to_string(), 1)).collect();
+        let (result, finished, _) = run_import(stream_of(lines), |n| n == 905).await;
+
+        let Err(ImportError::Line { number: 905, first_unwritten, .. }) = result else {
+            panic!("{result:?}");
+        };
+        assert!(first_unwritten < 905);
+        assert_eq!((1..).find(|n| !finished.contains(n)), Some(first_unwritten));
+    }
 }
