@@ -139,13 +139,14 @@ impl Feed {
 
     /// Publishes a batch of changes. `repeats` were already published once, and go only to watches
     /// that have subscribed since. Those watches need them because a write that had reached only
-    /// one replica may be missing from the client's initial listing.
+    /// one replica may be missing from the client's initial listing. Returns how many watches
+    /// have new changes.
     pub(super) fn publish(
         &self,
         repeats: &[(KeyChange, u64)],
         changes: &[KeyChange],
         progress: ReaderProgress,
-    ) {
+    ) -> u64 {
         let mut state = self.state.lock();
         let repeats =
             repeats.iter().filter(|(_, report)| *report <= state.sequence_at_last_subscribe);
@@ -155,8 +156,10 @@ impl Feed {
         // Keep only the changes that somebody is watching.
         let number = state.oldest_batch_number + state.batches.len() as u64;
         let mut entries = Vec::new();
+        let mut watches_woken = 0;
         for (change, earlier_report) in repeats.chain(changes) {
-            if state.notify_subscribers(change, number) {
+            if let Some(woken) = state.notify_subscribers(change, number) {
+                watches_woken += woken;
                 entries.push(ChangeEntry::new(change, earlier_report));
             }
         }
@@ -172,6 +175,7 @@ impl Feed {
             state.batches.push_back(Arc::new(batch));
         }
         state.progress = progress;
+        watches_woken
     }
 
     /// Waits until the sole subscriber has read all changes, and then frees them.
@@ -201,15 +205,16 @@ impl Feed {
 }
 
 impl FeedState {
-    /// Marks `batch` as unread for the subscribers that match `change`. Returns whether there are
-    /// any.
-    fn notify_subscribers(&self, change: &KeyChange, batch: u64) -> bool {
+    /// Marks `batch` as unread for the subscribers that match `change`. Returns how many of them
+    /// were not notified of this batch before, or `None` if nobody watches the key.
+    fn notify_subscribers(&self, change: &KeyChange, batch: u64) -> Option<u64> {
         let key = change.key.as_bytes();
         let prefix_lengths = self.prefix_lengths.range(..=key.len()).rev();
         let prefixes =
             prefix_lengths.filter_map(|length| self.inboxes_by_prefix.get(&key[..*length]));
 
         let mut is_watched = false;
+        let mut woken = 0;
         for inbox in prefixes.flat_map(BTreeMap::values) {
             is_watched = true;
             let mut unread = inbox.unread_batches.lock();
@@ -221,8 +226,9 @@ impl FeedState {
             let first_batch = if unread.is_empty() { batch } else { unread.start };
             *unread = first_batch..batch + 1;
             inbox.wake_subscriber.notify_one();
+            woken += 1;
         }
-        is_watched
+        is_watched.then_some(woken)
     }
 
     fn shrink_to(&mut self, bytes: usize) {

@@ -19,6 +19,7 @@ mod feed;
 mod long_poll;
 mod memory;
 mod notifier;
+mod pacing;
 mod reader;
 mod serve;
 mod shared_reader;

@@ -1,7 +1,7 @@
 //! Wakes the requests that are waiting on this node when one of their keys changes.
 //!
-//! A single task follows the store's change log while any request is waiting. It batches changes
-//! briefly, so that a burst of writes wakes each request only once.
+//! A single task follows the store's change log while any request is waiting. It wakes them at
+//! once, but pauses after a burst of changes, so that the next burst wakes each request only once.
 //!
 //! Invariant: the task checks every change, so it can tell each request the log position up to
 //! which nothing matched. The request resumes from that position. A waiting request therefore never
@@ -17,8 +17,10 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout_at};
 
-/// How long changes are gathered before the waiting requests are woken.
-const BATCH_DELAY: Duration = Duration::from_millis(5);
+use super::pacing::pause_after_batch;
+
+/// The longest time for which changes are gathered before the waiting requests are woken.
+const PAUSE_MAX: Duration = Duration::from_millis(5);
 
 /// The signal that wakes one request.
 #[derive(Debug, Default)]
@@ -134,8 +136,14 @@ impl ChangeNotifier {
                     () = log.wait_for_change_after(position.seq) => {}
                     () = self.waiter_added.notified() => continue,
                 }
-                sleep(BATCH_DELAY).await;
+
+                let previous_seq = position.seq;
                 position = self.wake_matching(&log, position);
+                let changes = position.seq.saturating_sub(previous_seq);
+                let pause = pause_after_batch(changes, 0).min(PAUSE_MAX);
+                if !pause.is_zero() {
+                    sleep(pause).await;
+                }
             }
         }
     }

@@ -15,12 +15,12 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::feed::{Feed, FeedEnd, ReaderProgress};
+use super::pacing::pause_after_batch;
 use super::reader::{LogReader, POLL_TIMEOUT};
 use super::{WatchEnd, Watches};
 
-/// Under load, changes are batched for this long, because each batch costs a socket write per
-/// watch.
-const BATCH_INTERVAL: Duration = Duration::from_millis(20);
+/// The longest time for which changes are gathered before they are published.
+const PAUSE_MAX: Duration = Duration::from_millis(20);
 /// The reader stops once its feed has had no subscribers for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 const START_TIMEOUT: Duration = Duration::from_secs(3);
@@ -87,10 +87,11 @@ async fn publish_changes(mut reader: LogReader, feed: &Feed) -> Result<(), Watch
         let key_bytes: usize = pending.map(|change| change.key.as_bytes().len()).sum();
         let is_full = key_bytes >= CHANGES_PAGE_BYTES_MAX || changes.len() >= CHANGES_PER_PAGE_MAX;
         if changes.is_empty() || is_full || Instant::now() >= next_batch_at {
+            let watches_woken = feed.publish(&repeats, &changes, progress(&reader));
             if !changes.is_empty() {
-                next_batch_at = Instant::now() + BATCH_INTERVAL;
+                let pause = pause_after_batch(changes.len() as u64, watches_woken);
+                next_batch_at = Instant::now() + pause.min(PAUSE_MAX);
             }
-            feed.publish(&repeats, &changes, progress(&reader));
             changes.clear();
             repeats.clear();
         }
