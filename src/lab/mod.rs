@@ -373,6 +373,7 @@ async fn wait_ready(
     require_connected: bool,
 ) -> Result<(), CliError> {
     let client = Client::new();
+    let started_at = Instant::now();
     let mut deadline = WaitDeadline::after(READY_TIMEOUT);
     let nodes: Vec<DevNodePlan> =
         running.cluster.running_nodes().map(|(node, _)| node.clone()).collect();
@@ -405,7 +406,8 @@ async fn wait_ready(
                 );
                 return Err(error_with_log(&message, &node.log_path));
             }
-            sleep(POLL_INTERVAL).await;
+            // Most starts take a fraction of a second, so a fixed interval would add much to them.
+            sleep((started_at.elapsed() / 20).min(POLL_INTERVAL)).await;
         }
     }
     Ok(())

@@ -296,6 +296,11 @@ impl BootstrapMachine {
         Some(if uses_dns { SOLO_BOOTSTRAP_DNS_DELAY } else { SOLO_BOOTSTRAP_DELAY })
     }
 
+    /// Whether this node has heard of as many instances as the new cluster needs, itself included.
+    pub fn knows_enough_nodes(&self) -> bool {
+        self.peers.len() + 1 == usize::from(self.own_announcement.cluster_size)
+    }
+
     /// Returns the founding members if this node should now propose a new cluster. It must have the
     /// lowest node number, and exactly `CLUSTER_SIZE` instances must have received each other's
     /// announcements. For single-node clusters, see [`Self::solo_bootstrap_delay`].
@@ -304,7 +309,7 @@ impl BootstrapMachine {
             self.peers.keys().copied().chain([self.own_announcement.node_instance()]).collect();
         let numbers: BTreeSet<NodeNum> = instances.iter().map(|(node, _)| *node).collect();
 
-        let is_complete = instances.len() == usize::from(self.own_announcement.cluster_size)
+        let is_complete = self.knows_enough_nodes()
             && numbers.len() == instances.len()
             && instances.len() > 1
             && self.members.is_empty();

@@ -2,19 +2,28 @@
 //! new nodes to bootstrap one with.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use a3_ports::{Header, PeerError, PeerReply, PeerRequest};
 use a3_protocol::topology::bootstrap::{BootstrapConflict, JoinMode};
 use a3_types::Topology;
 use futures_util::future::join_all;
+use tokio::time::sleep;
 
 use super::{Bootstrap, BootstrapError, BootstrapState, CALL_TIMEOUT};
+use crate::shared::backoff::Backoff;
+
+/// Once a node knows all founders, it needs only another round or two to learn that they know each
+/// other. Those rounds come sooner than usual, until this delay has outgrown the usual one.
+const FINAL_ROUNDS_BACKOFF: Backoff =
+    Backoff { initial_delay: Duration::from_millis(5), max_delay: Duration::from_secs(60) };
 
 impl Bootstrap {
     /// Repeatedly announces this node until it either finds an existing cluster or bootstraps a new
     /// one.
     pub(super) async fn discover(&self, mode: JoinMode) -> Result<(), BootstrapError> {
         let mut last_logged = String::new();
+        let mut final_rounds: u32 = 0;
         while self.parts.routing.ring().is_none() {
             if let Some((topology, address)) = self.discovery_round(mode).await? {
                 return self.adopt_topology(topology, &address, mode).await;
@@ -39,7 +48,15 @@ impl Bootstrap {
                 tracing::info!("{} {status}", self.own_announcement.node);
                 last_logged = status;
             }
-            self.wait_for_next_round().await;
+
+            let is_final = self.state.lock().discovery.knows_enough_nodes();
+            tokio::select! {
+                biased;
+                () = self.wait_for_next_round() => {}
+                () = self.last_founder_arrived.notified() => {}
+                () = sleep(FINAL_ROUNDS_BACKOFF.delay(final_rounds)), if is_final => {}
+            }
+            final_rounds = if is_final { final_rounds.saturating_add(1) } else { 0 };
         }
         Ok(())
     }

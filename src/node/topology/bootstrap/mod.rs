@@ -30,6 +30,7 @@ use a3_types::{ClusterId, Hlc, Identity, Member, NodeNum, Slot, Topology};
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
 use crate::parts::NodeParts;
@@ -81,6 +82,8 @@ pub(crate) struct Bootstrap {
     started_at: Instant,
     state: Mutex<BootstrapState>,
     decision_lock: tokio::sync::Mutex<()>,
+    /// Signaled when an announcement completes the set of founders.
+    last_founder_arrived: Notify,
 }
 
 impl Bootstrap {
@@ -115,6 +118,7 @@ impl Bootstrap {
             started_at: Instant::now(),
             state: Mutex::new(state),
             decision_lock: tokio::sync::Mutex::default(),
+            last_founder_arrived: Notify::new(),
         })
     }
 

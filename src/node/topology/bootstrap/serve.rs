@@ -63,7 +63,11 @@ impl Bootstrap {
 
             let now = self.started_at.elapsed();
             discovery.expire_silent_peers(now);
+            let knew_enough = discovery.knows_enough_nodes();
             discovery.on_announcement(announcement, now);
+            if !knew_enough && discovery.knows_enough_nodes() {
+                self.last_founder_arrived.notify_one();
+            }
         }
         Ok(PeerReply::Announced { topology, heard: discovery.announcements_for_reply(from.node) })
     }
