@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use a3_node::listing::{KeyPage, ListRequest, ListedKey};
 use a3_protocol::peers::patience::Timeout;
-use a3_types::limits::LISTING_ITEMS_MAX;
+use a3_types::limits::SCAN_ROWS_MAX;
 use a3_types::{Level, SlotSet};
 use axum::extract::State;
 use axum::http::{HeaderMap, Uri};
@@ -135,7 +135,8 @@ fn parse_export_request(
         prefix: params.prefix.unwrap_or_default(),
         delimiter: Bytes::new(),
         from: params.cursor.unwrap_or_default(),
-        limit: LISTING_ITEMS_MAX,
+        // Each scan starts with a seek in every slot, so the largest pages are the cheapest.
+        limit: SCAN_ROWS_MAX,
         values: true,
         partial,
         level: params.consistency.unwrap_or(Level::Quorum),

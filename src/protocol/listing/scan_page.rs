@@ -48,19 +48,22 @@ impl<'a> ScanPageBuilder<'a> {
         self.bytes += key.as_bytes().len() + copy.as_ref().map_or(0, RecordInfo::message_bytes);
         let is_live = copy.as_ref().is_some_and(|copy| copy.is_live(self.scan.now));
         let skipped_prefix = if is_live { self.count_live_key(&key) } else { None };
+        self.page.entries.push(ScanEntry { key, copy, skips: skipped_prefix.is_some() });
+        if skipped_prefix.is_none() && !self.is_full() {
+            return ScanStep::Continue;
+        }
+
         let next = match &skipped_prefix {
             Some(common) => prefix_end(common),
-            None => Some(position_after(&key)),
+            None => self.page.entries.last().map(|entry| position_after(&entry.key)),
         };
-        self.page.entries.push(ScanEntry { key, copy, skips: skipped_prefix.is_some() });
-
         // No key can sort after a prefix that consists only of 0xff bytes.
         let Some(next) = next else { return ScanStep::Stop };
         if self.is_full() {
             self.page.next = Some(next);
             return ScanStep::Stop;
         }
-        if skipped_prefix.is_some() { ScanStep::Skip(next) } else { ScanStep::Continue }
+        ScanStep::Skip(next)
     }
 
     fn is_full(&self) -> bool {

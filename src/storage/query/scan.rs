@@ -21,6 +21,7 @@ use std::collections::{BinaryHeap, VecDeque};
 
 use a3_ports::StoreError;
 use a3_protocol::listing::{ScanPageBuilder, ScanStep, position_after};
+use a3_types::limits::SCAN_BYTES_MAX;
 use a3_types::{Key, NodeNum, RecordInfo, ScanPage, ScanRequest, Slot, SlotSet, TokenSeed};
 use bytes::Bytes;
 use rusqlite::{Connection, params};
@@ -155,9 +156,7 @@ impl<'a> ScanMerge<'a> {
     }
 
     fn run(mut self) -> rusqlite::Result<ScanPage> {
-        for index in 0..self.ranges.len() {
-            self.start_range(index)?;
-        }
+        self.read_first_chunks()?;
 
         let mut builder = ScanPageBuilder::new(self.scan);
         while let Some(MergedKey { key, newest_copy, has_row }) = self.next_key()? {
@@ -182,6 +181,31 @@ impl<'a> ScanMerge<'a> {
 
         let has_omitted = self.ranges.iter().any(|range| range.omitted_tombstones > 0);
         Ok(ScanPage { doubtful: self.uncertain_slots, has_omitted, ..builder.finish() })
+    }
+
+    /// Values may fill the page long before it reaches its limit on keys, so the rows of the first
+    /// slots tell how many are worth reading from the others.
+    fn read_first_chunks(&mut self) -> rusqlite::Result<()> {
+        let slot_count = self.scan.slots.count();
+        let mut rows_read = 0;
+        let mut value_bytes: usize = 0;
+
+        for index in 0..self.ranges.len() {
+            if self.scan.values
+                && let Some(rows_per_page) = (SCAN_BYTES_MAX * rows_read).checked_div(value_bytes)
+            {
+                let chunk_rows = &mut self.ranges[index].chunk_rows;
+                *chunk_rows = (rows_per_page / slot_count + 1).min(*chunk_rows);
+            }
+            self.start_range(index)?;
+
+            for (_, copy) in &self.ranges[index].buffer {
+                rows_read += 1;
+                let bytes = copy.as_ref().map_or(0, |info| info.bytes as usize);
+                value_bytes = value_bytes.saturating_add(bytes);
+            }
+        }
+        Ok(())
     }
 
     fn next_key(&mut self) -> rusqlite::Result<Option<MergedKey>> {
