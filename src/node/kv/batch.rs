@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use a3_types::limits::SMALL_VALUE_BYTES_MAX;
-use a3_types::{Key, Level};
+use a3_types::{Key, Level, Slot};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::Instant;
 
@@ -115,7 +115,15 @@ impl Node {
         };
 
         let mut results = Vec::with_capacity(operations.len());
-        let mut groups = group_by_key(operations).into_iter();
+        let only_writes = operations.iter().all(|op| matches!(op, BatchOperation::Write(_)));
+        let mut groups = group_by_key(operations);
+        if only_writes && groups.len() > NARROW_WINDOW_KEYS {
+            // The writes of one slot share database pages if they share a transaction.
+            let slot_of = self.slot_lookup();
+            groups.sort_by_cached_key(|group| group.first().map(|(_, op)| slot_of(op.key())));
+        }
+
+        let mut groups = groups.into_iter();
         let mut window = self.window_capacity.open(groups.len());
         let mut in_flight = FuturesUnordered::new();
         loop {
@@ -131,6 +139,13 @@ impl Node {
 
         results.sort_unstable_by_key(|(index, _)| *index);
         results.into_iter().map(|(_, result)| result).collect()
+    }
+
+    /// Returns a function that finds a key's slot, in order to sort writes. Without a topology, all
+    /// writes fail, so any order will do.
+    pub(super) fn slot_lookup(&self) -> impl Fn(&Key) -> Slot + use<> {
+        let ring = self.parts.routing.ring();
+        move |key| ring.as_ref().map_or(Slot(0), |ring| ring.token(key).slot())
     }
 
     /// Executes the operations on a single key. Consecutive conditional writes are proposed

@@ -17,7 +17,7 @@ mod tests;
 use std::time::Duration;
 
 use a3_ports::metrics;
-use a3_types::{Content, Hlc, Key, Level, Slot, Version};
+use a3_types::{Content, Hlc, Key, Level, Version};
 use futures_util::future::BoxFuture;
 use futures_util::stream::Stream;
 
@@ -161,9 +161,6 @@ impl Node {
             // Each of these lines runs Paxos.
             WriteMode::IfAbsent => NARROW_WINDOW_KEYS,
         });
-        // Without a topology the lines fail, so their order does not matter.
-        let ring = self.parts.routing.ring();
-        let slot_of = |key: &Key| ring.as_ref().map_or(Slot(0), |ring| ring.token(key).slot());
 
         let write_line = |line: ImportLine| -> BoxFuture<'_, FinishedLine> {
             Box::pin(async move {
@@ -189,7 +186,7 @@ impl Node {
             on_result(line, result);
         };
 
-        write_lines(lines, window, slot_of, write_line, count_and_report).await
+        write_lines(lines, window, self.slot_lookup(), write_line, count_and_report).await
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use a3_types::Slot;
 use futures_util::{FutureExt, stream};
 use parking_lot::Mutex;
 
