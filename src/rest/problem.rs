@@ -140,7 +140,7 @@ struct ImportBody {
     why_incomplete: String,
     /// The first 100 rejected lines.
     problems: Vec<LineProblem>,
-    /// The first line that was not written. Present if the import failed.
+    /// The first line that was not written; later lines may have been. Present if the import failed.
     #[serde(skip_serializing_if = "Option::is_none")] #[schema(nullable = false)]
     stopped_at: Option<u64>,
     /// The input format that was used, such as `CSV, ";", UTF-16, 2 columns`. Absent if the request

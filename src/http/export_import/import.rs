@@ -107,8 +107,8 @@ parameters! {
 ///
 /// If a line cannot be written within ten seconds, the import fails with 503, 504 or 507. The
 /// error's `import` field contains the counts so far, and `stopped_at` identifies the first
-/// unwritten line. Large values get an extra second per 8 MB. A node runs up to four imports at a
-/// time.
+/// unwritten line. Later lines may have been written. Large values get an extra second per 8 MB. A
+/// node runs up to four imports at a time.
 #[utoipa::path(
     post,
     path = "/import",

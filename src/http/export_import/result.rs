@@ -6,10 +6,10 @@ use bytes::Bytes;
 
 use super::line::LineError;
 use crate::http::problem::Code;
-use crate::rest::problem::{ImportBody, LinePreview, LineProblem};
+use crate::rest::problem::{ImportBody, LeftOutKeys, LinePreview, LineProblem, SomeKeys};
 
-/// Maximum number of rejected lines that the response lists individually.
-const PROBLEMS_MAX: usize = 100;
+/// Maximum number of lines with the same result that the response lists individually.
+const LISTED_LINES_MAX: usize = 100;
 /// Maximum number of valid lines that a dry run lists.
 const PREVIEW_LINES_MAX: usize = 10;
 /// Maximum number of bytes of a value that a dry run shows.
@@ -22,6 +22,10 @@ const TEXT_CHARS_MAX: usize = 2048;
 #[derive(Debug, Default)]
 pub(super) struct ImportTally {
     body: ImportBody,
+    problems: EarliestLines<LineProblem>,
+    changed_keys: EarliestLines<String>,
+    deleted_keys: EarliestLines<String>,
+    purged_keys: EarliestLines<String>,
     /// Whether we have seen an export's `end` line. It does not have to be the last line.
     has_end_line: bool,
     has_valid_line: bool,
@@ -77,21 +81,16 @@ impl ImportTally {
         self.body.lines += 1;
         self.body.refused += 1;
 
-        // Lines finish out of order, and the result lists the earliest.
-        let problems = &mut self.body.problems;
-        let position = problems.partition_point(|problem| problem.line <= line);
-        if position < PROBLEMS_MAX {
+        self.problems.add(line, || {
             let LineError { code, detail, key } = error;
             let truncate = |text: String| text.chars().take(TEXT_CHARS_MAX).collect::<String>();
-            let problem = LineProblem {
+            LineProblem {
                 line,
                 key: key.map(truncate),
                 code: code.kind().name.to_owned(),
                 detail: truncate(detail),
-            };
-            problems.insert(position, problem);
-            problems.truncate(PROBLEMS_MAX);
-        }
+            }
+        });
     }
 
     /// Records the result of writing a line.
@@ -105,13 +104,12 @@ impl ImportTally {
             }
             LineResult::Older(None) => &mut self.body.older,
             LineResult::Older(Some(reason)) => {
-                let left_out = self.body.left_out.get_or_insert_default();
                 let keys = match reason {
-                    SkipReason::ValueChanged => &mut left_out.changed,
-                    SkipReason::Deleted => &mut left_out.deleted,
-                    SkipReason::Purged => &mut left_out.purged,
+                    SkipReason::ValueChanged => &mut self.changed_keys,
+                    SkipReason::Deleted => &mut self.deleted_keys,
+                    SkipReason::Purged => &mut self.purged_keys,
                 };
-                keys.push(key.as_bytes());
+                keys.add(line, || String::from_utf8_lossy(key.as_bytes()).into_owned());
                 &mut self.body.older
             }
             LineResult::Expired => &mut self.body.expired,
@@ -135,11 +133,51 @@ impl ImportTally {
             self.mark_incomplete("the export's final \"end\" line is missing");
         }
         if self.body.older > 0 {
-            self.body.left_out.get_or_insert_default();
+            self.body.left_out = Some(LeftOutKeys {
+                changed: self.changed_keys.into(),
+                deleted: self.deleted_keys.into(),
+                purged: self.purged_keys.into(),
+            });
         }
 
         self.body.complete = self.body.why_incomplete.is_empty();
+        self.body.problems = self.problems.items;
         self.body
+    }
+}
+
+/// Counts lines, which finish in any order, and keeps an item for each of the first in the file.
+#[derive(Debug)]
+struct EarliestLines<T> {
+    count: u64,
+    /// The line number of each item, in ascending order.
+    numbers: Vec<u64>,
+    items: Vec<T>,
+}
+
+impl<T> Default for EarliestLines<T> {
+    fn default() -> Self {
+        Self { count: 0, numbers: Vec::new(), items: Vec::new() }
+    }
+}
+
+impl<T> EarliestLines<T> {
+    fn add(&mut self, number: u64, item: impl FnOnce() -> T) {
+        self.count += 1;
+
+        let position = self.numbers.partition_point(|other| *other <= number);
+        if position < LISTED_LINES_MAX {
+            self.numbers.insert(position, number);
+            self.numbers.truncate(LISTED_LINES_MAX);
+            self.items.insert(position, item());
+            self.items.truncate(LISTED_LINES_MAX);
+        }
+    }
+}
+
+impl From<EarliestLines<String>> for SomeKeys {
+    fn from(lines: EarliestLines<String>) -> Self {
+        Self { count: lines.count, keys: lines.items }
     }
 }
 
@@ -174,5 +212,28 @@ impl ImportBody {
 
         let LineProblem { line, code, detail, .. } = self.problems.first()?;
         Some(format!("nothing was imported; line {line}: {code}: {detail}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn result_lists_the_first_lines_of_the_file_whenever_they_finish() {
+        let mut tally = ImportTally::new(false);
+        for line in (1..=600).rev() {
+            let result = match line % 2 {
+                0 => LineResult::Older(Some(SkipReason::Deleted)),
+                _ => LineResult::Refused(LineRefusal::ValueConflict),
+            };
+            tally.record_write_result(line, &Key::new(line.to_string()).unwrap(), result);
+        }
+
+        let body = tally.finish();
+        assert!(body.problems.iter().map(|problem| problem.line).eq((1..200).step_by(2)));
+        let deleted = body.left_out.unwrap().deleted;
+        assert_eq!(deleted.count, 300);
+        assert!(deleted.keys.into_iter().eq((1..=100).map(|n| (2 * n).to_string())));
     }
 }

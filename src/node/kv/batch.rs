@@ -25,8 +25,8 @@ use crate::Node;
 /// The maximum number of conditional writes to one key that are sent in a single message. This
 /// limits the size of the reply, which may contain a small value for each write.
 const SEQUENCE_LENGTH_MAX: usize = 32;
-/// A batch starts no more reads once it has read this many bytes. The reads that are already
-/// running can exceed the limit by up to [`NARROW_WINDOW_KEYS`] values.
+/// A batch starts no more reads once it has read this many bytes. Of the reads that are already
+/// running, it returns up to [`NARROW_WINDOW_KEYS`] more values.
 const BATCH_READ_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 #[derive(Clone, Debug)]
@@ -104,14 +104,12 @@ impl Node {
         reserve_memory: impl Fn(&[u8]) -> bool,
     ) -> Vec<Result<BatchResult, BatchError>> {
         let read_budget = ReadBudget::default();
-        let execute_group = async |group: Vec<(usize, BatchOperation)>| {
-            let (indexes, operations): (Vec<_>, Vec<_>) = group.into_iter().unzip();
-            let weight =
-                operations.iter().map(BatchOperation::weight).fold(Weight::Light, Ord::max);
-            let results =
-                self.execute_in_order(operations, deadline, &read_budget, &reserve_memory).await;
-            let weight = results.iter().map(result_weight).fold(weight, Ord::max);
-            (indexes.into_iter().zip(results), weight)
+        let execute_group = async |group: KeyGroup, ticket| {
+            let results = self
+                .execute_in_order(group.operations, deadline, &read_budget, &reserve_memory)
+                .await;
+            let weight = results.iter().map(result_weight).fold(group.weight, Ord::max);
+            (group.indexes.into_iter().zip(results), ticket, weight)
         };
 
         let mut results = Vec::with_capacity(operations.len());
@@ -120,20 +118,21 @@ impl Node {
         if only_writes && groups.len() > NARROW_WINDOW_KEYS {
             // The writes of one slot share database pages if they share a transaction.
             let slot_of = self.slot_lookup();
-            groups.sort_by_cached_key(|group| group.first().map(|(_, op)| slot_of(op.key())));
+            groups.sort_by_cached_key(|group| group.operations.first().map(|op| slot_of(op.key())));
         }
 
-        let mut groups = groups.into_iter();
         let mut window = self.window_capacity.open(groups.len());
+        let mut groups = groups.into_iter().peekable();
         let mut in_flight = FuturesUnordered::new();
         loop {
-            let room = window.size().saturating_sub(in_flight.len());
-            for group in groups.by_ref().take(room) {
-                in_flight.push(execute_group(group));
+            while let Some(ticket) = groups.peek().and_then(|group| window.try_start(group.weight))
+                && let Some(group) = groups.next()
+            {
+                in_flight.push(execute_group(group, ticket));
             }
 
-            let Some((group_results, weight)) = in_flight.next().await else { break };
-            window.on_finished(weight);
+            let Some((group_results, ticket, weight)) = in_flight.next().await else { break };
+            window.finish(ticket, weight);
             results.extend(group_results);
         }
 
@@ -234,17 +233,33 @@ fn leading_conditional_writes(operations: &[BatchOperation]) -> Vec<ConditionalP
     sequence
 }
 
-/// Groups the operations by key, each with its index in the batch. Keys keep the order of their
-/// first operation.
-fn group_by_key(operations: Vec<BatchOperation>) -> Vec<Vec<(usize, BatchOperation)>> {
-    let mut groups: Vec<Vec<(usize, BatchOperation)>> = Vec::new();
+/// The operations of a batch on one key, in order.
+struct KeyGroup {
+    operations: Vec<BatchOperation>,
+    /// The position of each operation in the batch.
+    indexes: Vec<usize>,
+    /// The weight of the heaviest operation.
+    weight: Weight,
+}
+
+/// Groups the operations by key. Keys keep the order of their first operation.
+fn group_by_key(operations: Vec<BatchOperation>) -> Vec<KeyGroup> {
+    let mut groups = Vec::new();
     let mut group_indexes: BTreeMap<Key, usize> = BTreeMap::new();
     for (index, operation) in operations.into_iter().enumerate() {
-        let group = *group_indexes.entry(operation.key().clone()).or_insert_with(|| {
-            groups.push(Vec::new());
+        let group_index = *group_indexes.entry(operation.key().clone()).or_insert_with(|| {
+            groups.push(KeyGroup {
+                operations: Vec::new(),
+                indexes: Vec::new(),
+                weight: Weight::Light,
+            });
             groups.len() - 1
         });
-        groups[group].push((index, operation));
+
+        let group = &mut groups[group_index];
+        group.weight = group.weight.max(operation.weight());
+        group.operations.push(operation);
+        group.indexes.push(index);
     }
     groups
 }
@@ -279,8 +294,7 @@ mod tests {
     async fn operations_on_one_key_stay_in_order() {
         let now = Instant::now();
         let groups = group_by_key(["a", "b", "a", "c", "b", "a"].map(|key| put(key, now)).into());
-        let indexes: Vec<Vec<usize>> =
-            groups.iter().map(|group| group.iter().map(|(index, _)| *index).collect()).collect();
+        let indexes: Vec<Vec<usize>> = groups.into_iter().map(|group| group.indexes).collect();
         assert_eq!(indexes, [vec![0, 2, 5], vec![1, 4], vec![3]]);
     }
 }

@@ -2,10 +2,9 @@
 //!
 //! Keys that are in flight together share round trips, disk syncs and database pages. However, a
 //! wide window of large values would exhaust memory, and on a slow link, its operations would all
-//! time out together. A window therefore starts narrow, and is wide only while light operations
-//! succeed in quick succession.
+//! time out together. A window therefore starts narrow, and is wide only for light operations, and
+//! only while they succeed quickly.
 
-use std::collections::VecDeque;
 use std::time::Duration;
 
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -15,9 +14,9 @@ use tokio::time::Instant;
 pub const NARROW_WINDOW_KEYS: usize = 64;
 /// The largest value of a light operation.
 const LIGHT_VALUE_BYTES_MAX: usize = 16 * 1024;
-/// A narrow window's worth of operations must finish within this time. At that rate, a wide window
-/// drains in a few seconds.
-const STREAK_DURATION_MAX: Duration = Duration::from_millis(200);
+/// How long a quick operation may take. This allows for a round trip around the world. If bandwidth
+/// is the limit instead, a window that is 16 times as wide still drains before a batch times out.
+const QUICK_DURATION_MAX: Duration = Duration::from_millis(400);
 
 /// The capacity that all of a node's windows share for their keys beyond [`NARROW_WINDOW_KEYS`].
 pub(crate) struct WindowCapacity(Semaphore);
@@ -27,25 +26,33 @@ impl WindowCapacity {
         Self(Semaphore::new(keys))
     }
 
-    /// Opens a window that may widen to `keys_max`, or to less if other windows hold the capacity.
+    /// Opens a window that may widen to `keys_max`.
     pub(super) fn open(&self, keys_max: usize) -> Window<'_> {
-        let extra = keys_max.saturating_sub(NARROW_WINDOW_KEYS).min(self.0.available_permits());
-        let extra = u32::try_from(extra).ok().and_then(|extra| self.0.try_acquire_many(extra).ok());
-        Window { extra, streak: VecDeque::new() }
+        Window { capacity: &self.0, keys_max, narrow_keys: 0, extra_keys: 0, streak: 0 }
     }
 }
 
 pub(super) struct Window<'a> {
-    extra: Option<SemaphorePermit<'a>>,
-    /// When each of the last consecutive light operations succeeded.
-    streak: VecDeque<Instant>,
+    capacity: &'a Semaphore,
+    keys_max: usize,
+    /// The keys in flight that fit into the narrow window.
+    narrow_keys: usize,
+    /// The keys in flight that use the shared capacity.
+    extra_keys: usize,
+    /// How many operations in a row have been light and quick.
+    streak: usize,
 }
 
-/// What a finished operation says about the cost of the next ones.
+/// An operation's place in a window.
+pub(super) struct Ticket<'a> {
+    started_at: Instant,
+    extra_permit: Option<SemaphorePermit<'a>>,
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Weight {
     Light,
-    /// The operation failed, ran Paxos or had a large value.
+    /// The operation has a large value, runs Paxos or has failed.
     Heavy,
 }
 
@@ -55,25 +62,31 @@ impl Weight {
     }
 }
 
-impl Window<'_> {
-    /// Returns how many keys may be in flight now.
-    pub(super) fn size(&self) -> usize {
-        let is_wide = self.streak.len() == NARROW_WINDOW_KEYS
-            && self.streak.front().is_some_and(|first| first.elapsed() <= STREAK_DURATION_MAX);
-        let extra = self.extra.as_ref().filter(|_| is_wide);
-        NARROW_WINDOW_KEYS + extra.map_or(0, SemaphorePermit::num_permits)
+impl<'a> Window<'a> {
+    /// Returns a ticket if an operation may start now. It always may if nothing is in flight.
+    pub(super) fn try_start(&mut self, expected: Weight) -> Option<Ticket<'a>> {
+        if self.narrow_keys < NARROW_WINDOW_KEYS {
+            self.narrow_keys += 1;
+            return Some(Ticket { started_at: Instant::now(), extra_permit: None });
+        }
+
+        let is_wide = self.streak >= NARROW_WINDOW_KEYS && expected == Weight::Light;
+        if !is_wide || self.narrow_keys + self.extra_keys >= self.keys_max {
+            return None;
+        }
+        let permit = self.capacity.try_acquire().ok()?;
+        self.extra_keys += 1;
+        Some(Ticket { started_at: Instant::now(), extra_permit: Some(permit) })
     }
 
-    pub(super) fn on_finished(&mut self, weight: Weight) {
-        if weight == Weight::Heavy {
-            self.streak.clear();
-            return;
+    pub(super) fn finish(&mut self, ticket: Ticket<'a>, actual: Weight) {
+        match ticket.extra_permit {
+            Some(_) => self.extra_keys -= 1,
+            None => self.narrow_keys -= 1,
         }
 
-        if self.streak.len() == NARROW_WINDOW_KEYS {
-            self.streak.pop_front();
-        }
-        self.streak.push_back(Instant::now());
+        let was_quick = ticket.started_at.elapsed() <= QUICK_DURATION_MAX;
+        self.streak = if was_quick && actual == Weight::Light { self.streak + 1 } else { 0 };
     }
 }
 
@@ -83,44 +96,44 @@ mod tests {
 
     use super::*;
 
-    fn finish_light(window: &mut Window<'_>, count: usize) {
-        for _ in 0..count {
-            window.on_finished(Weight::of_value(LIGHT_VALUE_BYTES_MAX));
+    fn fill<'a>(window: &mut Window<'a>, weight: Weight) -> Vec<Ticket<'a>> {
+        std::iter::from_fn(|| window.try_start(weight)).collect()
+    }
+
+    /// Runs as many operations as fit, which all finish together. Returns their number.
+    async fn wave(window: &mut Window<'_>, duration_ms: u64, actual: Weight) -> usize {
+        let tickets = fill(window, Weight::Light);
+        let count = tickets.len();
+        sleep(Duration::from_millis(duration_ms)).await;
+        for ticket in tickets {
+            window.finish(ticket, actual);
         }
+        count
     }
 
     #[tokio::test(start_paused = true)]
-    async fn window_is_wide_only_during_a_quick_streak_of_light_operations() {
+    async fn window_is_wide_only_after_light_and_quick_operations() {
         let capacity = WindowCapacity::new(1024);
-        let mut window = capacity.open(1000);
-        finish_light(&mut window, NARROW_WINDOW_KEYS - 1);
-        assert_eq!(window.size(), NARROW_WINDOW_KEYS);
-        finish_light(&mut window, 1);
-        assert_eq!(window.size(), 1000);
+        let window = &mut capacity.open(1000);
 
-        window.on_finished(Weight::of_value(LIGHT_VALUE_BYTES_MAX + 1));
-        finish_light(&mut window, 1);
-        assert_eq!(window.size(), NARROW_WINDOW_KEYS);
-
-        for _ in 0..2 * NARROW_WINDOW_KEYS {
-            sleep(Duration::from_millis(5)).await;
-            finish_light(&mut window, 1);
-            assert_eq!(window.size(), NARROW_WINDOW_KEYS, "the link is too slow");
-        }
+        assert_eq!(wave(window, 3000, Weight::Light).await, NARROW_WINDOW_KEYS);
+        assert_eq!(wave(window, 230, Weight::Light).await, NARROW_WINDOW_KEYS);
+        assert_eq!(wave(window, 1, Weight::Heavy).await, 1000);
+        assert_eq!(wave(window, 1, Weight::Light).await, NARROW_WINDOW_KEYS);
+        assert_eq!(fill(window, Weight::Heavy).len(), NARROW_WINDOW_KEYS);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn windows_share_the_capacity_and_return_it() {
+    async fn windows_share_the_capacity_while_they_use_it() {
         let capacity = WindowCapacity::new(100);
-        let open_wide = || {
-            let mut window = capacity.open(NARROW_WINDOW_KEYS + 80);
-            finish_light(&mut window, NARROW_WINDOW_KEYS);
-            window
-        };
+        let mut first = capacity.open(NARROW_WINDOW_KEYS + 80);
+        let mut second = capacity.open(1000);
+        wave(&mut first, 1, Weight::Light).await;
+        wave(&mut second, 1, Weight::Light).await;
 
-        let windows = [open_wide(), open_wide(), open_wide()];
-        assert_eq!(windows.each_ref().map(|w| w.size() - NARROW_WINDOW_KEYS), [80, 20, 0]);
-        drop(windows);
-        assert_eq!(open_wide().size(), NARROW_WINDOW_KEYS + 80);
+        let tickets = fill(&mut first, Weight::Light);
+        assert_eq!(wave(&mut second, 1, Weight::Light).await, NARROW_WINDOW_KEYS + 20);
+        drop(tickets);
+        assert_eq!(wave(&mut second, 1, Weight::Light).await, NARROW_WINDOW_KEYS + 100);
     }
 }

@@ -14,7 +14,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use a3_types::{Key, Slot};
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, FutureExt};
 use futures_util::stream::{FuturesUnordered, Stream, StreamExt};
 
 use super::{ImportError, ImportLine, LineResult};
@@ -45,23 +45,22 @@ pub(super) async fn write_lines<'a, E>(
 
     loop {
         let has_failed = earliest_failure.is_some();
-        while !has_failed
-            && in_flight.len() < window.size()
-            && let Some(line) = backlog.start_next()
-        {
-            in_flight.push(write_line(line));
+        while !has_failed && let Some(line) = backlog.start_next() {
+            let Some(ticket) = window.try_start(Weight::of_value(line.bytes())) else {
+                backlog.put_back(line);
+                break;
+            };
+            in_flight.push(write_line(line).map(|finished| (finished, ticket)));
         }
 
         let can_read_more = !has_failed && input_end.is_none() && backlog.has_capacity();
         tokio::select! {
             biased;
-            Some((line, result)) = in_flight.next() => {
+            Some(((line, result), ticket)) = in_flight.next() => {
                 backlog.finish(&line);
+                window.finish(ticket, Weight::of_value(line.bytes()));
                 match result {
-                    Ok(result) => {
-                        window.on_finished(Weight::of_value(line.bytes()));
-                        on_result(line, result);
-                    }
+                    Ok(result) => on_result(line, result),
                     Err(failure) => {
                         if earliest_failure.as_ref().is_none_or(|(first, _)| line.number < *first) {
                             earliest_failure = Some((line.number, failure));
@@ -91,7 +90,7 @@ struct Backlog {
     current_slot: Option<Slot>,
     /// For each key with a line in progress or in `unblocked`, the lines that are queued behind it.
     queued_by_key: BTreeMap<Key, VecDeque<ImportLine>>,
-    /// The queued lines whose turn has come.
+    /// The lines that start next.
     unblocked: VecDeque<ImportLine>,
     line_count: usize,
     bytes: usize,
@@ -108,7 +107,7 @@ impl Backlog {
         self.by_slot.entry(slot).or_default().push_back(line);
     }
 
-    /// Returns a line whose key has no line in progress. The caller must [`Self::finish`] it.
+    /// Returns a line whose key has no line in progress. The caller must finish it or put it back.
     fn start_next(&mut self) -> Option<ImportLine> {
         if let Some(line) = self.unblocked.pop_front() {
             return Some(line);
@@ -124,6 +123,10 @@ impl Backlog {
                 }
             }
         }
+    }
+
+    fn put_back(&mut self, line: ImportLine) {
+        self.unblocked.push_front(line);
     }
 
     fn next_in_sweep(&mut self) -> Option<ImportLine> {
