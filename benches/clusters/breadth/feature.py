@@ -18,13 +18,24 @@ CPU_TIME = "nodes' CPU time"
 
 
 @dataclass(frozen=True)
+class Inputs:
+    sizes: tuple[int, ...]
+    template: str
+
+    def describe(self, size: int) -> str:
+        return self.template.format(size)
+
+
+VALUES = Inputs((100, 10_000), "{:,} bytes")
+KEYS = Inputs((10, 1000), "{:,} keys")
+
+
+@dataclass(frozen=True)
 class Feature:
     """The table has a row for each size and each metric."""
 
     name: str
-    sizes: tuple[int, ...]
-    # Describes a size, as in "{:,} keys".
-    unit: str
+    inputs: Inputs
     measure: Measure
     baseline_name: str
     baseline: Measure

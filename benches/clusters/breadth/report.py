@@ -24,12 +24,14 @@ class Row:
     def __str__(self) -> str:
         ours, baseline = (duration(median(sample[self.metric] for sample in side)) for side in zip(*self.rounds, strict=True))
         ratio = f"**{median(self.ratios):.2f}** ({min(self.ratios):.2f} to {max(self.ratios):.2f})"
-        cells = [self.feature.name, self.feature.unit.format(self.size), self.metric, ours, self.feature.baseline_name, baseline, ratio]
+        feature = self.feature
+        cells = [feature.name, feature.inputs.describe(self.size), self.metric, ours, feature.baseline_name, baseline, ratio]
         return f"| {' | '.join(cells)} |"
 
 
 def duration(seconds: float) -> str:
-    return f"{seconds:.2f} s" if seconds >= 1 else f"{1000 * seconds:.3g} ms"
+    milliseconds = float(f"{1000 * seconds:.3g}")
+    return f"{milliseconds:,g} ms"
 
 
 def table(rows: list[Row]) -> str:

@@ -13,7 +13,7 @@ from cluster import run as run_command
 from faults.network import Network
 from turns import take_turns
 
-from .clients import command_line
+from .clients import command_line, javascript
 from .feature import Feature
 from .report import Row, table
 from .rows import GROUPS
@@ -52,7 +52,7 @@ def measure(stores: Stores, feature: Feature, size: int, rounds: int | None) -> 
     try:
         samples = take_turns(warmups + rounds, (feature.measure, feature.baseline), lambda side: side(stores, size))
     except Failed as problem:
-        raise Failed(f"{feature.name}, {feature.unit.format(size)}: {problem}") from None
+        raise Failed(f"{feature.name}, {feature.inputs.describe(size)}: {problem}") from None
     return [Row(feature, size, metric, samples[warmups:]) for metric in samples[0][0]]
 
 
@@ -61,7 +61,7 @@ def measure_group(group: list[Feature], options: argparse.Namespace) -> list[Row
     rows = []
     with Stores() as stores:
         for feature in selected(group, options.names):
-            for size in feature.sizes[SIZES[options.size]]:
+            for size in feature.inputs.sizes[SIZES[options.size]]:
                 measured = measure(stores, feature, size, options.rounds)
                 print(*measured, sep="\n", file=sys.stderr)
                 rows += measured
@@ -73,13 +73,14 @@ def install() -> None:
     os.environ["A3_BINARY"] = program("release")
     etcd_member.executable()
     command_line.etcdctl_executable()
+    javascript.node_modules()
 
 
 def run(description: str) -> None:
     options = arguments(description)
     if options.list:
         for feature in (feature for group in GROUPS for feature in selected(group, options.names)):
-            say(f"{feature.name:<28}{' and '.join(map(feature.unit.format, feature.sizes))}, beside {feature.baseline_name}")
+            say(f"{feature.name:<28}{' and '.join(map(feature.inputs.describe, feature.inputs.sizes))}, beside {feature.baseline_name}")
         return
 
     install()

@@ -9,18 +9,20 @@
 | `add(key)` | the counter's new value |
 | `put_many(entries)`, `delete_many(keys)`, `delete_prefix(prefix)` | |
 | `get_many(keys)`, `entries(prefix)`, `mirror(prefix)` | the values by key |
+| `clear()`, in an adapter | |
 | `has_many(keys)` | whether each key exists |
 | `keys(prefix)` | the keys in order |
 | `watch(prefix)`, `unwatch()` | |
 | `put_and_await_change(key, value)` | the value that the watch reported |
-| `lock_and_unlock(key)` | whether the lock was held |
-| `contend(key, waiters, queue_seconds, hold_seconds)` | the start and end of each holder's turn |
+| `lock_and_unlock(key)` | the fencing token |
+| `contend(key, waiters, queue_seconds, hold_seconds)` | the start and end of each turn; see `contention` |
 
 A client has only the operations that its interface offers.
 """
 
+import itertools
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from typing import Any, Self, TypeVar
 
 from ..stores import Store
@@ -54,5 +56,7 @@ class Client:
         self.close()
 
 
-def chunks(items: Sequence[Item], size: int) -> Iterator[Sequence[Item]]:
-    return (items[first : first + size] for first in range(0, len(items), size))
+def chunks(items: Iterable[Item], size: int) -> Iterator[list[Item]]:
+    remaining = iter(items)
+    while chunk := list(itertools.islice(remaining, size)):
+        yield chunk

@@ -1,9 +1,10 @@
 """Reaches etcd's leader through the generated gRPC stubs, which any Python client of etcd builds on."""
 
 import collections
+import contextlib
 import json
 import queue
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 import grpc  # type: ignore[import-untyped]
@@ -12,6 +13,7 @@ from cluster import Failed
 
 from ..stores import Store
 from . import TIMEOUT_SECONDS, TTL_SECONDS, Client, chunks
+from .contention import Turn, take_lock_in_turns
 
 # etcd's default limits for a request are 128 operations and 1.5 MiB.
 TRANSACTION_OPERATIONS_MAX = 128
@@ -43,7 +45,7 @@ class EtcdGrpc(Client):
     def range(self, **fields: object) -> Any:
         return self.kv.Range(rpc.RangeRequest(**fields), TIMEOUT_SECONDS)
 
-    def transact(self, operations: list[Any], size: int = TRANSACTION_OPERATIONS_MAX) -> list[Any]:
+    def transact(self, operations: Iterable[Any], size: int = TRANSACTION_OPERATIONS_MAX) -> list[Any]:
         """Runs the operations in transactions of the given size, and returns their responses."""
         pending: collections.deque[Any] = collections.deque()
         responses = []
@@ -103,15 +105,15 @@ class EtcdGrpc(Client):
         self.update(key, lambda value: json.dumps(json.loads(value) | patch).encode())
 
     def put_many(self, entries: dict[str, bytes]) -> None:
-        puts = [rpc.RequestOp(request_put=rpc.PutRequest(key=key.encode(), value=value)) for key, value in entries.items()]
+        puts = (rpc.RequestOp(request_put=rpc.PutRequest(key=key.encode(), value=value)) for key, value in entries.items())
         self.transact(puts, min(TRANSACTION_OPERATIONS_MAX, TRANSACTION_BYTES_MAX // max(map(len, entries.values()))))
 
     def get_many(self, keys: list[str]) -> dict[str, bytes]:
-        responses = self.transact([rpc.RequestOp(request_range=rpc.RangeRequest(key=key.encode())) for key in keys])
+        responses = self.transact(rpc.RequestOp(request_range=rpc.RangeRequest(key=key.encode())) for key in keys)
         return {entry.key.decode(): entry.value for response in responses for entry in response.response_range.kvs}
 
     def delete_many(self, keys: list[str]) -> None:
-        self.transact([rpc.RequestOp(request_delete_range=rpc.DeleteRangeRequest(key=key.encode())) for key in keys])
+        self.transact(rpc.RequestOp(request_delete_range=rpc.DeleteRangeRequest(key=key.encode())) for key in keys)
 
     def delete_prefix(self, prefix: str) -> None:
         self.kv.DeleteRange(rpc.DeleteRangeRequest(**prefix_range(prefix)), TIMEOUT_SECONDS)
@@ -141,3 +143,20 @@ class EtcdGrpc(Client):
     def put_and_await_change(self, key: str, value: bytes) -> bytes:
         self.put(key, value)
         return bytes(next(self.changes).events[0].kv.value)
+
+    @contextlib.contextmanager
+    def lock(self, name: str) -> Iterator[int]:
+        """Uses etcd's lock service, whose messages are not among the stubs. These others have the same fields on the wire."""
+        request = rpc.KeyValue(key=name.encode(), create_revision=self.lease).SerializeToString()
+        response = self.channel.unary_unary("/v3lockpb.Lock/Lock")(request, TIMEOUT_SECONDS)
+        yield rpc.DeleteRangeResponse.FromString(response).header.revision
+        self.delete(f"{name}/{self.lease:x}")  # This is all that the service's Unlock does.
+
+    def lock_and_unlock(self, key: str) -> int:
+        with self.lock(key) as revision:
+            return revision
+
+    def contend(self, key: str, waiters: int, queue_seconds: float, hold_seconds: float) -> list[Turn]:
+        with contextlib.ExitStack() as stack:
+            clients = [stack.enter_context(EtcdGrpc(self.store)) for _ in range(1 + waiters)]
+            return take_lock_in_turns([client.lock(key) for client in clients], queue_seconds, hold_seconds)

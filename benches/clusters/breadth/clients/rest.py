@@ -38,10 +38,11 @@ class Rest(Client):
     def batch(self, operations: list[dict[str, str]]) -> list[dict[str, Any]]:
         results = []
         for chunk in chunks(operations, BATCH_OPERATIONS_MAX):
-            response = self.send("POST", "/batch", json.dumps({"ops": chunk}).encode()).json()
-            if not response["ok"]:
-                raise Failed(f"POST /batch: {response['message']}")
-            results += response["results"]
+            results += self.send("POST", "/batch", json.dumps({"ops": chunk}).encode()).json()["results"]
+
+        failures = [result for result in results if result["status"] not in (200, 201, 404)]
+        if failures:
+            raise Failed(f"POST /batch: {failures[0]}")
         return results
 
     def listing(self, query: str) -> list[dict[str, str]]:
@@ -94,7 +95,7 @@ class Rest(Client):
 
     def get_many(self, keys: list[str]) -> dict[str, bytes]:
         results = self.batch([{"op": "get", "key": key} for key in keys])
-        return {key: decoded(result["record"]) for key, result in zip(keys, results, strict=True)}
+        return {key: decoded(result["record"]) for key, result in zip(keys, results, strict=True) if result["status"] == 200}
 
     def delete_many(self, keys: list[str]) -> None:
         self.batch([{"op": "delete", "key": key} for key in keys])

@@ -12,11 +12,11 @@ from ..clients.command_line import A3Command, Etcdctl
 from ..clients.etcd_grpc import EtcdGrpc
 from ..clients.rest import Rest
 from ..cost import cost_of
-from ..feature import Feature, Sample, verify
+from ..feature import Feature, Inputs, Sample, verify
 from ..stores import Store, Stores, new_a3, new_directory, new_etcd
 
 PREFIX = "bulk/"
-SIZES = (1000, 100_000)
+INPUTS = Inputs((1000, 100_000), "{:,} keys")
 
 
 def has_scrubbed(port: int) -> bool:
@@ -118,9 +118,9 @@ def disk_usage(stores: Stores, keys: int) -> Sample:
 
 
 FEATURES = [
-    Feature("backup", SIZES, "{:,} keys", backup, "`etcdctl snapshot save`", etcd_snapshot, is_short=False),
-    Feature("node-backup", SIZES, "{:,} keys", node_backup, "`etcdctl snapshot save`", etcd_snapshot, is_short=False),
-    Feature("export", SIZES, "{:,} keys", export, "`etcdctl get --prefix`", etcd_export, is_short=False),
-    Feature("list-all", SIZES, "{:,} keys", list_all, "`etcdctl get --keys-only`", etcd_list_all, is_short=False),
-    Feature("du", SIZES, "{:,} keys", disk_usage, "`etcdctl get --keys-only`", etcd_list_all, is_short=False),
+    Feature("backup", INPUTS, backup, "`etcdctl snapshot save`", etcd_snapshot, is_short=False),
+    Feature("node-backup", INPUTS, node_backup, "`etcdctl snapshot save`", etcd_snapshot, is_short=False),
+    Feature("export", INPUTS, export, "`etcdctl get --prefix`", etcd_export, is_short=False),
+    Feature("list-all", INPUTS, list_all, "`etcdctl get --keys-only`", etcd_list_all, is_short=False),
+    Feature("du", INPUTS, disk_usage, "`etcdctl get --keys-only`", etcd_list_all, is_short=False),
 ]

@@ -14,7 +14,7 @@ from ..clients.command_line import A3Command
 from ..clients.etcd_grpc import EtcdGrpc
 from ..clients.rest import Rest
 from ..cost import cost_of
-from ..feature import Feature, Sample, verify
+from ..feature import Feature, Inputs, Sample, verify
 from ..stores import Store, Stores, new_a3, new_directory, new_etcd
 
 PREFIX = "bulk/"
@@ -84,6 +84,6 @@ def load_etcd(_: Stores, keys: int) -> Sample:
 
 
 FEATURES = [
-    Feature(name, (300, 30_000), "{:,} keys", measure, "loading etcd in transactions of 128", load_etcd, is_short=False)
+    Feature(name, Inputs((300, 30_000), "{:,} keys"), measure, "loading etcd in transactions of 128", load_etcd, is_short=False)
     for name, measure in {"import": import_keys, "restore": restore, "delete-prefix": delete_prefix}.items()
 ]

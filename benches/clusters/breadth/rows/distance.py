@@ -8,7 +8,7 @@ from faults.relay import relays
 
 from .. import data
 from ..clients.rest import Rest
-from ..feature import TIME, Feature, Sample, verify
+from ..feature import KEYS, TIME, Feature, Sample, verify
 from ..stores import Stores, store_of
 
 ROUND_TRIP_SECONDS = 0.05
@@ -46,6 +46,6 @@ def get_batch(stores: Stores, keys: int) -> Sample:
 
 
 FEATURES = [
-    Feature(name, (10, 1000), "{:,} keys", measure, "one round trip", lambda _stores, _keys: {TIME: ROUND_TRIP_SECONDS})
+    Feature(name, KEYS, measure, "one round trip", lambda _stores, _keys: {TIME: ROUND_TRIP_SECONDS})
     for name, measure in {"distant-batch-put": put_batch, "distant-batch-get": get_batch}.items()
 ]

@@ -12,10 +12,10 @@ from .. import data
 from ..clients.etcd_grpc import EtcdGrpc
 from ..clients.rest import Rest
 from ..clients.watchers import Watchers, a3_watcher, etcd_watcher, send_get
-from ..feature import TIME, Feature, Sample
+from ..feature import TIME, Feature, Inputs, Sample
 from ..stores import Stores
 
-SIZES = (1, 100)
+INPUTS = Inputs((1, 100), "{} watching")
 WRITES = 9
 # Long enough that a store does not treat the next write as part of a burst.
 PAUSE_SECONDS = 0.05
@@ -69,7 +69,7 @@ def long_poll(stores: Stores, count: int) -> Sample:
 
 
 FEATURES = [
-    Feature("watch", SIZES, "{} watching", partial(watch, PAUSE_SECONDS), "etcd's watch", partial(etcd_watch, PAUSE_SECONDS)),
-    Feature("watch-burst", SIZES, "{} watching", partial(watch, 0), "etcd's watch", partial(etcd_watch, 0)),
-    Feature("long-poll", SIZES, "{} waiting", long_poll, "etcd's watch", partial(etcd_watch, PAUSE_SECONDS)),
+    Feature("watch", INPUTS, partial(watch, PAUSE_SECONDS), "etcd's watch", partial(etcd_watch, PAUSE_SECONDS)),
+    Feature("watch-burst", INPUTS, partial(watch, 0), "etcd's watch", partial(etcd_watch, 0)),
+    Feature("long-poll", INPUTS, long_poll, "etcd's watch", partial(etcd_watch, PAUSE_SECONDS)),
 ]

@@ -4,7 +4,7 @@ import time
 
 from a3_store.testing import Cluster
 
-from ..feature import TIME, Feature, Sample, verify
+from ..feature import TIME, Feature, Inputs, Sample, verify
 from ..stores import Stores
 
 
@@ -18,4 +18,4 @@ def start(_: Stores, nodes: int) -> Sample:
     return {TIME: seconds}
 
 
-FEATURES = [Feature("start", (3,), "{} nodes", start, "starting one node", lambda stores, _: start(stores, 1))]
+FEATURES = [Feature("start", Inputs((3,), "{} nodes"), start, "starting one node", lambda stores, _: start(stores, 1))]
