@@ -8,7 +8,7 @@ import pathlib
 import subprocess
 from typing import Any
 
-from cluster import Failed, die_with_parent, npm_with
+from cluster import Failed, npm_with
 
 from ..stores import Store
 from . import Client
@@ -41,7 +41,6 @@ class JavaScript(Client):
             stdout=subprocess.PIPE,
             text=True,
             env={"PATH": os.environ["PATH"], "NODE_PATH": node_modules()},
-            preexec_fn=die_with_parent,
         )
 
     def close(self) -> None:
