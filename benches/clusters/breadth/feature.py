@@ -39,8 +39,8 @@ class Feature:
     measure: Measure
     baseline_name: str
     baseline: Measure
-    # Short measurements are repeated more often, after a round that warms up connections and caches.
-    is_short: bool = True
+    # Short measurements need an extra round first, which warms up connections and caches.
+    has_warmup: bool = True
 
 
 def verify(what: str, actual: object, expected: object) -> None:

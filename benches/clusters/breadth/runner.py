@@ -19,9 +19,8 @@ from .report import Row, table
 from .rows import GROUPS
 from .stores import Stores
 
-# Both are even, so that each side goes first equally often.
-SHORT_ROUNDS = 6
-LONG_ROUNDS = 4
+# An even number, so that each side goes first equally often.
+ROUNDS = 4
 SIZES = {"small": slice(1), "large": slice(-1, None), "all": slice(None)}
 
 
@@ -30,14 +29,14 @@ def arguments(description: str) -> argparse.Namespace:
     parser.add_argument("names", nargs="*", default=["*"], metavar="NAME", help="features to measure, or patterns such as 'js-*' (all)")
     parser.add_argument("--list", action="store_true", help="list the features instead of measuring them")
     parser.add_argument("--size", choices=SIZES, default="all", help="which inputs to use (all)")
-    parser.add_argument("--rounds", type=int, help=f"measurements of each side ({SHORT_ROUNDS}, or {LONG_ROUNDS} of long ones)")
+    parser.add_argument("--rounds", type=int, default=ROUNDS, help=f"number of times to measure each side ({ROUNDS})")
     options = parser.parse_args()
 
     known = [feature.name for group in GROUPS for feature in group]
     for pattern in options.names:
         if not fnmatch.filter(known, pattern):
             parser.error(f"no feature matches {pattern}; --list shows their names")
-    if options.rounds is not None and options.rounds < 1:
+    if options.rounds < 1:
         parser.error("--rounds must be at least 1")
     return options
 
@@ -46,9 +45,8 @@ def selected(group: list[Feature], patterns: list[str]) -> list[Feature]:
     return [feature for feature in group if any(fnmatch.fnmatch(feature.name, pattern) for pattern in patterns)]
 
 
-def measure(stores: Stores, feature: Feature, size: int, rounds: int | None) -> list[Row]:
-    rounds = rounds or (SHORT_ROUNDS if feature.is_short else LONG_ROUNDS)
-    warmups = 1 if feature.is_short else 0
+def measure(stores: Stores, feature: Feature, size: int, rounds: int) -> list[Row]:
+    warmups = 1 if feature.has_warmup else 0
     try:
         samples = take_turns(warmups + rounds, (feature.measure, feature.baseline), lambda side: side(stores, size))
     except Failed as problem:

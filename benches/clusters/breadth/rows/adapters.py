@@ -3,10 +3,11 @@
 from functools import partial
 
 from .. import workloads
-from ..feature import KEYS, VALUES, Feature
+from ..feature import VALUES, Feature, Inputs
 from ..interfaces import DJANGO, JS, KEYV, PYTHON, SESSIONS
 from ..trial import Interface, Workload
 
+KEYS = Inputs((5, 500), "{:,} keys")
 PACKAGES = {DJANGO: PYTHON, KEYV: JS, SESSIONS: JS}
 SINGLE_KEY_WORKLOADS = (workloads.put, workloads.get, workloads.delete)
 

@@ -118,9 +118,9 @@ def disk_usage(stores: Stores, keys: int) -> Sample:
 
 
 FEATURES = [
-    Feature("backup", INPUTS, backup, "`etcdctl snapshot save`", etcd_snapshot, is_short=False),
-    Feature("node-backup", INPUTS, node_backup, "`etcdctl snapshot save`", etcd_snapshot, is_short=False),
-    Feature("export", INPUTS, export, "`etcdctl get --prefix`", etcd_export, is_short=False),
-    Feature("list-all", INPUTS, list_all, "`etcdctl get --keys-only`", etcd_list_all, is_short=False),
-    Feature("du", INPUTS, disk_usage, "`etcdctl get --keys-only`", etcd_list_all, is_short=False),
+    Feature("backup", INPUTS, backup, "`etcdctl snapshot save`", etcd_snapshot, has_warmup=False),
+    Feature("node-backup", INPUTS, node_backup, "`etcdctl snapshot save`", etcd_snapshot, has_warmup=False),
+    Feature("export", INPUTS, export, "`etcdctl get --prefix`", etcd_export, has_warmup=False),
+    Feature("list-all", INPUTS, list_all, "`etcdctl get --keys-only`", etcd_list_all, has_warmup=False),
+    Feature("du", INPUTS, disk_usage, "`etcdctl get --keys-only`", etcd_list_all, has_warmup=False),
 ]

@@ -84,6 +84,6 @@ def load_etcd(_: Stores, keys: int) -> Sample:
 
 
 FEATURES = [
-    Feature(name, Inputs((300, 30_000), "{:,} keys"), measure, "loading etcd in transactions of 128", load_etcd, is_short=False)
+    Feature(name, Inputs((300, 30_000), "{:,} keys"), measure, "loading etcd in transactions of 128", load_etcd, has_warmup=False)
     for name, measure in {"import": import_keys, "restore": restore, "delete-prefix": delete_prefix}.items()
 ]

@@ -17,6 +17,8 @@ from ..stores import Stores
 
 INPUTS = Inputs((1, 100), "{} watching")
 WRITES = 9
+# New watches catch up on their own, before a node serves them from a shared feed.
+WARMUP_WRITES = 6
 # Long enough that a store does not treat the next write as part of a burst.
 PAUSE_SECONDS = 0.05
 
@@ -38,6 +40,10 @@ def event_delay(stores: Stores, writer: Rest | EtcdGrpc, watchers: Watchers, key
 def median_delay(stores: Stores, writer: Rest | EtcdGrpc, watchers: Watchers, prefix: str, pause: float) -> Sample:
     delays = []
     with contextlib.closing(watchers):
+        for key in data.entries(f"{prefix}warmup/", WARMUP_WRITES):
+            event_delay(stores, writer, watchers, key)
+            time.sleep(PAUSE_SECONDS)
+
         for key in data.entries(prefix, WRITES):
             time.sleep(pause)
             delays.append(event_delay(stores, writer, watchers, key))

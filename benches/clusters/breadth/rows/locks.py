@@ -39,7 +39,7 @@ def idle_time(interface: Interface) -> Measure:
 def features_of(package: Interface) -> list[Feature]:
     return [
         Feature(f"{package.name}-lock", FREE, package.running(lock_and_unlock), "etcd's lock", ETCD.running(lock_and_unlock)),
-        Feature(f"{package.name}-lock-handover", WANTED, idle_time(package), "etcd's lock", idle_time(ETCD), is_short=False),
+        Feature(f"{package.name}-lock-handover", WANTED, idle_time(package), "etcd's lock", idle_time(ETCD), has_warmup=False),
     ]
 
 
