@@ -2,6 +2,8 @@
 // each test its own copies of the built-in classes.
 "use strict";
 
+const { byteLength, isKeyText, isUnicode } = require("./keys.js");
+
 // A node keeps the result of an Idempotency-Key for ten minutes. A later retry could be applied
 // again.
 const TIMEOUT_MAX = 540;
@@ -28,14 +30,12 @@ const INTEGER = ["a safe integer", ["Number"], Number.isSafeInteger];
 const VALUE = ["a string or a Uint8Array", ["String", "Uint8Array"]];
 /** @type {Rule} */
 const VERSION = ["the version of an entry", ["String"], (text) => /^[!#-~]+$/.test(text)];
-/** @param {string} text */
-const isUnicode = (text) => !/\p{Surrogate}/u.test(text);
 
 /** The rule for each argument and option, by name. @type {Record<string, Rule>} */
 const RULES = {
-  key: ["a non-empty string", ["String"], (text) => text !== "" && isUnicode(text)],
-  prefix: ["text", ["String"], isUnicode],
-  after: ["text", ["String"], isUnicode],
+  key: ["a non-empty string", ["String"], (text) => text !== "" && isKeyText(text)],
+  prefix: ["text", ["String"], isKeyText],
+  after: ["text", ["String"], isKeyText],
   cursor: ["the cursor of a change", ["String"], isUnicode],
   patch: ["an object", ["Object"]],
   options: ["an object such as { ttl: 60 }", ["Object"]],
@@ -135,8 +135,7 @@ const key = (input) => argument("key", input);
  */
 function batchKey(input) {
   const text = key(input);
-  if (text.length * 3 <= KEY_BYTES_MAX || new TextEncoder().encode(text).length <= KEY_BYTES_MAX)
-    return text;
+  if (text.length * 3 <= KEY_BYTES_MAX || byteLength(text) <= KEY_BYTES_MAX) return text;
   throw new RangeError(`key must be at most ${KEY_BYTES_MAX} bytes long`);
 }
 

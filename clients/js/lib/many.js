@@ -2,6 +2,7 @@
 "use strict";
 
 const { StoreError, withOutcome } = require("./errors.js");
+const { keyField, keyOf } = require("./keys.js");
 const rest = require("./rest.js");
 
 /** @import { Consistency, Entry } from "./shapes.js" */
@@ -28,12 +29,14 @@ const isDone = (result) =>
  * Returns each operation's result. Failed operations are retried, and the timeout restarts whenever
  * an operation succeeds.
  * @param {Transport} transport
- * @param {{op: string, key?: string}[]} operations
+ * @param {{op: string, key: string}[]} operations
  * @param {SendOptions} [sendOptions]
  * @returns {Promise<any[]>}
  */
 async function batch(transport, operations, sendOptions) {
-  const encoded = operations.map((operation) => JSON.stringify(operation));
+  const encoded = operations.map(({ key, ...fields }) =>
+    JSON.stringify({ ...fields, ...keyField(key) }),
+  );
   const isWrite = operations[0]?.op !== "get";
 
   // Give the node a shorter timeout, so that partial results arrive before we give up.
@@ -62,7 +65,7 @@ async function batch(transport, operations, sendOptions) {
     }
 
     const indexes = pending.slice(0, batchSize);
-    if (isWrite) request.writtenKeys = indexes.flatMap((index) => operations[index].key ?? []);
+    if (isWrite) request.writtenKeys = indexes.map((index) => operations[index].key);
     request.body = `{"ops":[${indexes.map((index) => encoded[index])}]}`;
   }
 
@@ -218,17 +221,17 @@ async function readOne(transport, key, consistency, sendOptions) {
 }
 
 /**
- * Yields each page's items. Keys that are not UTF-8 are skipped unless `includeBinaryKeys` is set.
+ * Yields each page's items.
  * @param {Transport} transport
  * @param {string} prefix
- * @param {ListOptions & {values?: "true", includeBinaryKeys?: boolean}} options
+ * @param {ListOptions & {values?: "true"}} options
  * @param {SendOptions} [sendOptions]
  * @returns {AsyncGenerator<{key: string, key_base64?: string}[]>}
  */
 async function* pages(
   transport,
   prefix,
-  { after, limit = Infinity, consistency, values, includeBinaryKeys },
+  { after, limit = Infinity, consistency, values },
   sendOptions,
 ) {
   const attemptTimeout = Math.min(transport.attemptTimeout, transport.timeout / 2);
@@ -249,12 +252,9 @@ async function* pages(
     };
 
     const page = rest.jsonOf(await transport.request(request, { ...sendOptions, onRetry }));
-    const items = /** @type {any[]} */ (page.items).filter(
-      (item) => includeBinaryKeys || !item.key_base64,
-    );
-    yield items;
+    yield page.items;
 
-    limit -= items.length;
+    limit -= page.items.length;
     cursor = page.next ?? null;
     pageSize = Math.min(2 * pageSize, KEYS_MAX);
   }
@@ -273,7 +273,7 @@ async function* entries(transport, prefix, { after, limit, consistency = "quorum
     for (const item of items) {
       const entry =
         rest.entryOfItem(item) ??
-        (await readOne(transport, item.key, consistency, sendOptions)).entry;
+        (await readOne(transport, keyOf(item), consistency, sendOptions)).entry;
       if (entry) yield entry;
     }
   }

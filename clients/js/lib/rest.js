@@ -3,6 +3,7 @@
 
 const check = require("./check.js");
 const { ConditionFailed, OutOfRange, StoreError } = require("./errors.js");
+const { keyOf, percentEncode } = require("./keys.js");
 const { fromBase64, randomId, toBytes, toText } = require("./platform.js");
 
 /** @import { Consistency, Entry, PutOptions, ReadOptions, Ttl } from "./shapes.js" */
@@ -48,7 +49,7 @@ function target(path, query) {
   let text = "";
   for (const [name, value] of Object.entries(query)) {
     if (value !== undefined && value !== "")
-      text += `${text ? "&" : "?"}${name}=${encodeURIComponent(value)}`;
+      text += `${text ? "&" : "?"}${name}=${percentEncode(String(value))}`;
   }
   return path + text;
 }
@@ -61,7 +62,7 @@ function target(path, query) {
  * @returns {Request}
  */
 function forKey(method, key, { onTrace }, query) {
-  const path = `/kv/${encodeURIComponent(check.key(key))}`;
+  const path = `/kv/${percentEncode(check.key(key))}`;
   // At level `one`, a client must stick to one node in order to read its own writes.
   const route = query.consistency === "one" ? undefined : method + path;
   return { method, path: target(path, onTrace ? { ...query, trace: "true" } : query), route };
@@ -186,7 +187,7 @@ function entryOfItem(item) {
   if ("value_base64" in item) value = fromBase64(item.value_base64);
   else if ("value" in item) value = toBytes(item.value);
 
-  return value && entry(item.key, value, item.version, item.content_type, item.expires_at_ms);
+  return value && entry(keyOf(item), value, item.version, item.content_type, item.expires_at_ms);
 }
 
 /**

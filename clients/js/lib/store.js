@@ -3,6 +3,7 @@
 
 const check = require("./check.js");
 const { ConditionFailed, StoreError, withOutcome } = require("./errors.js");
+const { keyOf } = require("./keys.js");
 const { Lease, elect } = require("./lock.js");
 const { batch, entries, pages, readMany } = require("./many.js");
 const { toBase64, toBytes } = require("./platform.js");
@@ -316,13 +317,13 @@ class Store {
     }));
 
     const receipts = await this.#writeMany(operations, options);
-    return new Map(receipts.map(({ key, version }) => [key, version]));
+    return new Map(receipts.map((receipt) => [keyOf(receipt), receipt.version]));
   }
 
   /**
-   * Yields the entries whose keys begin with the prefix and are UTF-8, in byte order. It starts
-   * after the full key `after`, which need not exist. A listing is not a snapshot. It reads at
-   * `quorum` whatever the client's level, unless you pass `consistency: "one"`.
+   * Yields the entries whose keys begin with the prefix, in byte order. It starts after the full
+   * key `after`, which need not exist. A listing is not a snapshot. It reads at `quorum`
+   * whatever the client's level, unless you pass `consistency: "one"`.
    * @param {string} prefix
    * @param {Level & Optional<{after: string, limit: number}>} options
    * @returns {AsyncGenerator<Entry>}
@@ -340,7 +341,7 @@ class Store {
   keys(prefix = "", options = {}) {
     const listing = pages(this.#transport, prefix, checkListing(prefix, options));
     return (async function* () {
-      for await (const items of listing) yield* items.map((item) => item.key);
+      for await (const items of listing) yield* items.map(keyOf);
     })();
   }
 
@@ -357,12 +358,9 @@ class Store {
 
     let count = 0;
     try {
-      for await (const items of pages(this.#transport, prefix, { includeBinaryKeys: true })) {
+      for await (const items of pages(this.#transport, prefix, {})) {
         await this.#writeMany(
-          items.map(({ key, key_base64 }) => ({
-            op: "delete",
-            ...(key_base64 ? { key_base64 } : { key }),
-          })),
+          items.map((item) => ({ op: "delete", key: keyOf(item) })),
           options,
         );
         count += items.length;
@@ -559,7 +557,7 @@ class Store {
   }
 
   /**
-   * @param {{op: string}[]} operations
+   * @param {{op: string, key: string}[]} operations
    * @param {PutOptions} options
    */
   async #writeMany(operations, options) {

@@ -2,6 +2,7 @@
 "use strict";
 
 const { StoreError, closedError, isTransient } = require("./errors.js");
+const { keyOf } = require("./keys.js");
 const { entries, readMany } = require("./many.js");
 const redirects = require("./redirects.js");
 const { ENTRY_METHODS, sortable, target } = require("./rest.js");
@@ -193,10 +194,10 @@ class Watch {
   /** @param {{name: string, data: any, id?: string}[]} events */
   async *#readChanges(events) {
     const cursorAfter = events.reduce((cursor, { id }) => id ?? cursor, this.cursor);
-    let pending = events.filter(
-      ({ name, data }) =>
-        ["put", "delete", "expire"].includes(name) && !data.key_base64 && this.#isNew(data),
-    );
+    let pending = events
+      .filter(({ name }) => ["put", "delete", "expire"].includes(name))
+      .map(({ name, data }) => ({ name, data: { key: keyOf(data), version: data.version } }))
+      .filter(({ data }) => this.#isNew(data));
 
     // An event can arrive before its write reaches a majority. If that write fails, no read will
     // ever return it, so we stop trying at a deadline.

@@ -118,9 +118,9 @@ export class Store {
         contentType: string;
     }>): Promise<Map<string, string>>;
     /**
-     * Yields the entries whose keys begin with the prefix and are UTF-8, in byte order. It starts
-     * after the full key `after`, which need not exist. A listing is not a snapshot. It reads at
-     * `quorum` whatever the client's level, unless you pass `consistency: "one"`.
+     * Yields the entries whose keys begin with the prefix, in byte order. It starts after the full
+     * key `after`, which need not exist. A listing is not a snapshot. It reads at `quorum`
+     * whatever the client's level, unless you pass `consistency: "one"`.
      * @param {string} prefix
      * @param {Level & Optional<{after: string, limit: number}>} options
      * @returns {AsyncGenerator<Entry>}
