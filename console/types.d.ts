@@ -27,7 +27,7 @@ export interface Member {
   hints_kept: HintsKept[] | null;
 }
 
-export interface Cluster { epoch: number; rf: number; members: Member[] }
+export interface Cluster { cluster_id: string; epoch: number; rf: number; members: Member[] }
 
 export interface Health {
   status: "healthy" | "degraded" | "unavailable";

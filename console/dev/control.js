@@ -16,12 +16,13 @@ const FORWARD_ADVICE = "If the cluster is remote, forward each node's port under
 /** @type {{ snapshot: Snapshot, dev: Dev, own: number, redraw: () => void }} */
 export const now = { redraw() {} };
 export const toast = el("p", { class: "notice toast", role: "alert" });
-let received = 0, timer, isMoving = false, selection, homes = [];
+let received = 0, timer, isMoving = false, selection, homes = [], clusterId;
 
 /** @param {Snapshot} snapshot */
 export function receive(snapshot) {
   now.snapshot = snapshot;
   now.own = Number(snapshot.node.slice(1));
+  clusterId = snapshot.cluster?.cluster_id ?? clusterId;
   if (snapshot.dev && (Date.now() - received > LAG_MS || snapshot.dev.serial >= now.dev.serial)) now.dev = snapshot.dev;
 }
 
@@ -88,12 +89,15 @@ const port = row => row.http.split(":").pop();
 /** @param {import("../types").DevNode} row */
 export const address = row => `//${location.hostname}:${port(row)}/${location.hash}`;
 
-/** Whether the browser can open the node at this URL. @param {string} url */
+/**
+ * Whether the browser finds a node of this cluster at this URL. If the cluster is remote and the port
+ * is not forwarded, any local server may answer there, including a node of another cluster.
+ * @param {string} url
+ */
 async function isReachable(url) {
-  // If our own port has another number here, the other numbers may belong to another cluster.
-  if (port(now.dev.nodes.find(row => row.node === now.own)) !== (location.port || "80")) return false;
-  const options = { mode: "no-cors", credentials: "omit", signal: AbortSignal.timeout(PROBE_MS) };
-  return fetch(`//${new URL(url, location).host}/livez`, options).then(() => true, () => false);
+  const options = { credentials: "omit", signal: AbortSignal.timeout(PROBE_MS) };
+  const isOurs = response => response.ok && response.headers.get("A3-Cluster") === clusterId;
+  return fetch(`//${new URL(url, location).host}/livez`, options).then(isOurs, () => false);
 }
 
 /** The address of a reachable node that is not among these. @param {number[]} ending */

@@ -832,6 +832,34 @@ def stays_on_its_node(page: Page, dev: Dev) -> None:
     page.context.close()
 
 
+def test_strangers() -> None:
+    """The page does not move to another server that answers on a node's port."""
+    readable = {"Access-Control-Allow-Origin": "*", "Access-Control-Expose-Headers": "*"}
+    strangers = {"A web server": readable, "A node of another cluster": {**readable, "A3-Cluster": "0" * 32}}
+
+    with dev_cluster("--rf", str(NODES)) as dev, browsing() as browser:
+        for name, headers in strangers.items():
+            say(name)
+            page = opened(browser, f"{dev.url(1)}/#network")
+            for node in (2, 3):
+                page.context.route(f"{dev.url(node)}/**", functools.partial(answer_as_stranger, headers))
+
+            card(page, 3).get_by_role("link").click()
+            page.get_by_text(f"{dev.port + 2} is down, or your browser cannot reach it").wait_for()
+            inject(page, 1, "Kill")
+            page.get_by_text("n1 serves this page").wait_for()
+
+            page.context.unroute_all()
+            go(page, "cluster")
+            page.locator("article[aria-label='Node n3'] a").click()
+            page.wait_for_url(f"{dev.url(3)}/**")
+            page.context.close()
+
+
+def answer_as_stranger(headers: dict[str, str], route: Any) -> None:
+    route.fulfill(headers=headers, json={"live": True})
+
+
 def test_forwarded(tmp_path: pathlib.Path) -> None:
     """With only one port forwarded, no link, button or lesson leaves the page."""
     debian("socat", "socat")
