@@ -296,7 +296,9 @@ class Cache(BaseCache):
         self._write(lambda calls, level: calls._delete_many(names, level))
 
     def clear(self) -> None:
-        self._write(lambda calls, level: calls.delete_prefix(self._prefix, consistency=level))
+        # A plain delete may be applied twice, but only to a key that was written during the call,
+        # and such a key may be deleted anyway. So Paxos would add nothing but time.
+        self._store.delete_prefix(self._prefix, consistency="quorum")
 
     # Django's defaults use separate reads and writes, so `aincr` would lose increments.
     async def aincr(self, key: Any, delta: int = 1, version: int | None = None) -> int:

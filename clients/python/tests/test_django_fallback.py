@@ -108,7 +108,6 @@ WRITES_WITH_FALLBACK: dict[str, Callable[[Cache], object]] = {
     "delete": lambda cache: cache.delete("old"),
     "set_many": lambda cache: cache.set_many({"new": 1}),
     "delete_many": lambda cache: cache.delete_many(["old"]),
-    "clear": lambda cache: cache.clear(),
 }
 
 
@@ -119,6 +118,14 @@ def test_write_falls_back_after_one_attempt(node: FakeNode, write: str) -> None:
     WRITES_WITH_FALLBACK[write](node.cache(prefix="django/", attempt_timeout=0.5))
 
     assert node.levels == ["linearizable", "quorum"]
+
+
+def test_clear_needs_no_consensus(node: FakeNode) -> None:
+    node.values["django/old"] = b"1"
+
+    node.cache(prefix="django/", attempt_timeout=0.5).clear()
+
+    assert node.levels == ["quorum"]
 
 
 def test_logout_writes_its_marker_and_falls_back_after_one_attempt(node: FakeNode) -> None:
