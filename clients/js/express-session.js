@@ -9,6 +9,7 @@ const session = require("express-session");
 const { hashIfTooLong, clampTtl } = require("./lib/adapters.js");
 const check = require("./lib/check.js");
 const { isTransient } = require("./lib/errors.js");
+const { GatheredCalls } = require("./lib/gather.js");
 const { connect } = require("./lib/store.js");
 const { now } = require("./lib/time.js");
 
@@ -43,6 +44,7 @@ function reply(callback, work) {
 
 class SessionStore extends session.Store {
   #store;
+  #gathered;
   #prefix;
   #ttl;
   #skipTouchUntil = 0;
@@ -61,6 +63,7 @@ class SessionStore extends session.Store {
       ttl = DAY,
     } = check.adapterOptions(options, "ttl");
     this.#store = store;
+    this.#gathered = new GatheredCalls(store);
     this.#prefix = prefix;
     this.#ttl = check.argument("this ttl", ttl);
   }
@@ -138,7 +141,8 @@ class SessionStore extends session.Store {
   /** @param {Callback<void>} [callback] */
   clear(callback) {
     return reply(callback, async () => {
-      for (const [id] of await this.#sessions()) await this.#logOut(id);
+      const sessions = await this.#sessions();
+      await Promise.all(sessions.map(([id, data]) => this.#end(id, data)));
     });
   }
 
@@ -184,12 +188,20 @@ class SessionStore extends session.Store {
 
   /** @param {string} id */
   async #logOut(id) {
+    await this.#end(id, (await this.#store.get(this.#key(id)))?.json());
+  }
+
+  /**
+   * @param {string} id
+   * @param {SessionData | undefined} data
+   */
+  async #end(id, data) {
     // The marker must outlive the session, in case a process dies halfway through `#save`.
-    const maxAge = (await this.#store.get(this.#key(id)))?.json().cookie?.originalMaxAge;
-    await this.#store.put(this.#logoutMarkerKey(id), "", {
+    const maxAge = data?.cookie?.originalMaxAge ?? 0;
+    await this.#gathered.put(this.#logoutMarkerKey(id), "", {
       ttl: clampTtl((maxAge > 0 ? maxAge / 1000 : this.#ttl) + DAY),
     });
-    await this.#store.delete(this.#key(id));
+    await this.#gathered.delete(this.#key(id));
   }
 
   /** @returns {Promise<[string, SessionData][]>} */

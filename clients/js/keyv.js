@@ -4,7 +4,8 @@
 const { EventEmitter } = require("node:events");
 const { hashIfTooLong, clampTtl } = require("./lib/adapters.js");
 const check = require("./lib/check.js");
-const { ConditionFailed, StoreError, isTransient } = require("./lib/errors.js");
+const { StoreError, isTransient } = require("./lib/errors.js");
+const { GatheredCalls } = require("./lib/gather.js");
 const rest = require("./lib/rest.js");
 const { connect } = require("./lib/store.js");
 const { transports } = require("./lib/transport.js");
@@ -35,8 +36,6 @@ const pairOf = (entry, prefix) =>
  * @param {KeyvStore & Record<string, unknown>} adapter
  */
 function addBatchMethods(adapter) {
-  adapter.hasMany ??= (/** @type {string[]} */ keys) =>
-    Promise.all(keys.map((key) => adapter.has(key)));
   adapter.setMany ??= (/** @type {{key: string, value: string, ttl?: number}[]} */ entries) =>
     Promise.all(entries.map(({ key, value, ttl }) => adapter.set(key, value, ttl)));
   adapter.deleteMany ??= (/** @type {string[]} */ keys) =>
@@ -51,6 +50,7 @@ class KeyvStore extends EventEmitter {
   #namespaces = new Set();
   #keyv6Count = 0;
   #store;
+  #gathered;
   #prefix;
   #ownsStore;
 
@@ -59,6 +59,7 @@ class KeyvStore extends EventEmitter {
     super();
     const { store = connect(), prefix = "keyv/" } = check.adapterOptions(options);
     this.#store = store;
+    this.#gathered = new GatheredCalls(store, CONDITIONAL_DELETE_TIMEOUT);
     this.#prefix = prefix;
     this.#ownsStore = !options.store;
   }
@@ -109,7 +110,12 @@ class KeyvStore extends EventEmitter {
 
   /** @param {string} key */
   has(key) {
-    return this.#store.exists(this.#key(key));
+    return this.#gathered.exists(this.#key(key));
+  }
+
+  /** @param {string[]} keys */
+  hasMany(keys) {
+    return Promise.all(keys.map((key) => this.has(key)));
   }
 
   /**
@@ -123,9 +129,9 @@ class KeyvStore extends EventEmitter {
     const options = { ttl: ttl && ttl < Infinity ? clampTtl(ttl / 1000) : undefined };
 
     try {
-      if (name === this.#namespacePrefix + key) await this.#store.put(name, value, options);
+      if (name === this.#namespacePrefix + key) await this.#gathered.put(name, value, options);
       else
-        await this.#store.putJson(name, [key, String(value)], {
+        await this.#gathered.put(name, check.json([key, String(value)]), {
           ...options,
           contentType: PAIR_CONTENT_TYPE,
         });
@@ -145,23 +151,20 @@ class KeyvStore extends EventEmitter {
    */
   async delete(key) {
     const name = this.#key(key);
-    const hasRemoved = (await this.#store.exists(name)) && (await this.#tryConditionalDelete(name));
+    const hasRemoved =
+      (await this.#gathered.exists(name)) && (await this.#tryConditionalDelete(name));
 
     // Only a plain delete works without a majority of the replicas, and wins over a delayed `set`.
-    await this.#store.delete(name);
+    await this.#gathered.delete(name);
     return hasRemoved;
   }
 
   /** @param {string} name */
   async #tryConditionalDelete(name) {
-    const clientTimeout = transports.get(this.#store)?.timeout ?? Infinity;
-    const timeout = Math.min(CONDITIONAL_DELETE_TIMEOUT, clientTimeout);
-
     try {
-      await this.#store.delete(name, { ifExists: true, timeout });
-      return true;
+      return await this.#gathered.deleteIfExists(name);
     } catch (error) {
-      if (error instanceof ConditionFailed || isTransient(error)) return false;
+      if (isTransient(error)) return false;
       throw error;
     }
   }

@@ -23,17 +23,21 @@ const didNotFit = (result) => result.problem?.code === "batch-answer-full";
 
 /** @param {any} result */
 const isDone = (result) =>
-  !result.problem || result.problem.code === "no-such-key" || didNotFit(result);
+  !result.problem ||
+  result.problem.code === "no-such-key" ||
+  result.status === 412 ||
+  didNotFit(result);
 
 /**
  * Returns each operation's result. Failed operations are retried, and the timeout restarts whenever
  * an operation succeeds.
  * @param {Transport} transport
  * @param {{op: string, key: string}[]} operations
- * @param {SendOptions} [sendOptions]
+ * @param {SendOptions & {onResult?: (index: number, result: any) => void}} options `onResult` is
+ *   called for each operation that has finished, even if others fail.
  * @returns {Promise<any[]>}
  */
-async function batch(transport, operations, sendOptions) {
+async function batch(transport, operations, { onResult, ...sendOptions } = {}) {
   const encoded = operations.map(({ key, ...fields }) =>
     JSON.stringify({ ...fields, ...keyField(key) }),
   );
@@ -95,7 +99,11 @@ async function batch(transport, operations, sendOptions) {
       fill();
       await transport.request(request, { ...sendOptions, onRetry });
 
-      const unfinished = pending.splice(0, batchSize).filter((index) => !isDone(results[index]));
+      const unfinished = [];
+      for (const index of pending.splice(0, batchSize)) {
+        if (isDone(results[index])) onResult?.(index, results[index]);
+        else unfinished.push(index);
+      }
       pending.unshift(...unfinished);
       batchSizeMax = Math.min(2 * batchSizeMax, KEYS_MAX);
     }

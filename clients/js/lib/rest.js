@@ -4,7 +4,7 @@
 const check = require("./check.js");
 const { ConditionFailed, OutOfRange, StoreError } = require("./errors.js");
 const { keyOf, percentEncode } = require("./keys.js");
-const { fromBase64, randomId, toBytes, toText } = require("./platform.js");
+const { fromBase64, randomId, toBase64, toBytes, toText } = require("./platform.js");
 
 /** @import { Consistency, Entry, PutOptions, ReadOptions, Ttl } from "./shapes.js" */
 /**
@@ -127,6 +127,20 @@ function write(method, key, options, defaultLevel) {
     blindMethod: method === "PATCH" || dependsOnEarlierWrites(options) ? undefined : method,
   });
 }
+
+/**
+ * Returns a put for a batch, without its consistency level.
+ * @param {string} key
+ * @param {string | Uint8Array} value
+ * @param {PutOptions} options
+ */
+const putOperation = (key, value, { ttl, contentType }) => ({
+  op: "put",
+  key: check.batchKey(key),
+  value_base64: toBase64(toBytes(check.argument("value", value))),
+  ttl: duration(ttl),
+  content_type: contentType,
+});
 
 /**
  * These methods are not enumerable, so an entry compares and prints as plain data.
@@ -332,6 +346,7 @@ module.exports = {
   isResult,
   jsonOf,
   levelOfWrite,
+  putOperation,
   read,
   sortable,
   target,

@@ -6,7 +6,7 @@ const { ConditionFailed, StoreError, withOutcome } = require("./errors.js");
 const { keyOf } = require("./keys.js");
 const { Lease, elect } = require("./lock.js");
 const { batch, entries, pages, readMany } = require("./many.js");
-const { toBase64, toBytes } = require("./platform.js");
+const { toBytes } = require("./platform.js");
 const { Follower, listeners } = require("./redirects.js");
 const rest = require("./rest.js");
 const { withEnvironment } = require("./settings.js");
@@ -69,7 +69,6 @@ function checkWatch(prefix, options, ...names) {
 /** A client for one cluster. All durations are in seconds. */
 class Store {
   #transport;
-  #consistency;
   /** The background tasks that `close` must stop. @type {Set<{close(): unknown}>} */
   #tasks = new Set();
 
@@ -83,7 +82,6 @@ class Store {
 
     this.#transport = new Transport(addresses, options);
     transports.set(this, this.#transport);
-    this.#consistency = options.consistency ?? "linearizable";
   }
 
   /**
@@ -104,7 +102,10 @@ class Store {
   async get(key, options = {}) {
     check.options(options, READ_OPTIONS);
 
-    const response = await this.#send(rest.read(key, options, this.#consistency), options);
+    const response = await this.#send(
+      rest.read(key, options, this.#transport.consistency),
+      options,
+    );
     return rest.entryOfResponse(key, response);
   }
 
@@ -115,7 +116,7 @@ class Store {
   async exists(key, options = {}) {
     // Use a conditional GET, because a failed HEAD has no body to explain the error.
     const request = {
-      ...rest.read(key, check.options(options, READ_OPTIONS), this.#consistency),
+      ...rest.read(key, check.options(options, READ_OPTIONS), this.#transport.consistency),
       headers: { "If-None-Match": "*" },
     };
     return (await this.#send(request, options)).status !== 404;
@@ -287,7 +288,7 @@ class Store {
    * @returns {Promise<Map<string, Entry>>}
    */
   async getMany(keys, options = {}) {
-    const { consistency = this.#consistency } = check.options(options, ["consistency"]);
+    const { consistency = this.#transport.consistency } = check.options(options, ["consistency"]);
     const validKeys = check.list("keys", keys).map(check.batchKey);
 
     const map = new Map();
@@ -307,14 +308,9 @@ class Store {
    */
   async putMany(values, options = {}) {
     check.options(options, ["ttl", "contentType", "consistency", "onReceipt"]);
-    const { ttl, contentType } = options;
-    const operations = check.pairs(values).map(([key, value]) => ({
-      op: "put",
-      key: check.batchKey(key),
-      value_base64: toBase64(toBytes(check.argument("value", value))),
-      ttl: rest.duration(ttl),
-      content_type: contentType,
-    }));
+    const operations = check
+      .pairs(values)
+      .map(([key, value]) => rest.putOperation(key, value, options));
 
     const receipts = await this.#writeMany(operations, options);
     return new Map(receipts.map((receipt) => [keyOf(receipt), receipt.version]));
@@ -546,7 +542,10 @@ class Store {
    * @returns {Promise<import("./shapes.js").Receipt>}
    */
   async #write(method, key, options, needsThreeCopies = false) {
-    const response = await this.#send(rest.write(method, key, options, this.#consistency), options);
+    const response = await this.#send(
+      rest.write(method, key, options, this.#transport.consistency),
+      options,
+    );
     const json = rest.jsonOf(response);
     if (response.status >= 300)
       throw rest.errorOfProblem(response.status, json ?? {}, response.headers);
@@ -563,7 +562,7 @@ class Store {
   async #writeMany(operations, options) {
     const withLevels = operations.map((operation) => ({
       ...operation,
-      ...rest.levelOfWrite(options, this.#consistency),
+      ...rest.levelOfWrite(options, this.#transport.consistency),
     }));
     const results = await batch(this.#transport, withLevels);
     for (const { receipt } of results) options.onReceipt?.(receipt);

@@ -61,6 +61,7 @@ class Transport {
     const {
       timeout = 30,
       attemptTimeout,
+      consistency = "linearizable",
       failFast = false,
       cancelOnClose = false,
       onWarning,
@@ -72,6 +73,7 @@ class Transport {
     const defaultAttemptTimeout = this.#ownLink.nodes.count > 1 ? Math.min(3, 0.4 * timeout) : 3;
     this.attemptTimeout = Math.min(attemptTimeout ?? defaultAttemptTimeout, timeout);
 
+    this.consistency = consistency;
     this.#failFast = failFast;
     this.cancelOnClose = cancelOnClose;
     this.#onWarning = onWarning ?? ((message) => console.warn(`a3-store: ${message}`));

@@ -6,7 +6,7 @@ import { connect } from "a3-store";
 import { collect, eventually } from "./helpers.mjs";
 
 const store = connect({ timeout: 30 });
-const urlOf = (path) => `${process.env.A3_HOST.split(",")[0].replace(/^(http:\/\/)?/, "http://")}/kv/${path}`;
+const urlOf = (path) => `${process.env.A3_HOST.split(",")[0]}/kv/${path}`;
 const putRaw = (path) => fetch(urlOf(path), { method: "PUT", body: path });
 
 // Percent-encoded keys in byte order, each with the string that Python's `surrogateescape` gives.

@@ -108,7 +108,8 @@ def test_keyv_versions(version: str) -> None:
     install(SESSIONS, f"keyv@{version}")
     example = re.findall(r"## Keyv.*?```js\n(.*?)```", (PACKAGE / "README.md").read_text(), re.DOTALL)[0]
     pathlib.Path("readme.mjs").write_text(example)
-    beside_cluster("node", "--test-reporter=spec", "keyv-versions.test.mjs")
+    for name in ("keyv-versions", "adapter-batches"):
+        beside_cluster("node", "--test-reporter=spec", f"{name}.test.mjs")
 
 
 @pytest.mark.parametrize("version", KEYV_VERSIONS)

@@ -1,0 +1,176 @@
+// Sends the single-key calls that start together as one batch.
+//
+// An adapter cannot simply offer bulk methods: Keyv 5 skips the application's hooks if it finds
+// them, and a subclass that overrides `set` expects `setMany` to call it. Calls that start together
+// also finish together, so a sequence of calls for each key becomes a sequence of batches.
+"use strict";
+
+const check = require("./check.js");
+const { ConditionFailed, isTransient } = require("./errors.js");
+const { batch } = require("./many.js");
+const rest = require("./rest.js");
+const { transports } = require("./transport.js");
+
+/** @import { Store } from "./store.js" */
+/** @import { SendOptions, Transport } from "./transport.js" */
+/**
+ * @typedef {object} Call
+ * @property {() => Promise<any>} alone Makes the call in a request of its own.
+ * @property {(transport: Transport) => {op: string, key: string}} operation
+ * @property {(result: any) => any} decode Turns the operation's result into that of the call.
+ */
+/** @typedef {Call & {resolve: (result: any) => void, reject: (error: any) => void}} WaitingCall */
+
+// A longer value gains nothing from a batch, and would delay the other calls.
+const VALUE_LENGTH_MAX = 64 * 1024;
+
+/** The calls of one kind that are waiting to be sent. */
+class Queue {
+  #transport;
+  #sendOptions;
+  /** @type {WaitingCall[]} */
+  #calls = [];
+
+  /**
+   * @param {Transport | undefined} transport Undefined if the application has wrapped its client.
+   * @param {SendOptions} [sendOptions]
+   */
+  constructor(transport, sendOptions) {
+    this.#transport = transport;
+    this.#sendOptions = sendOptions;
+  }
+
+  /** @param {Call} call */
+  add(call) {
+    const transport = this.#transport;
+    if (!transport) return call.alone();
+
+    // Unlike `queueMicrotask`, a promise is not replaced by a test's fake timers.
+    if (!this.#calls.length) void Promise.resolve().then(() => this.#send(transport));
+    return new Promise((resolve, reject) => this.#calls.push({ ...call, resolve, reject }));
+  }
+
+  /** @param {Transport} transport */
+  async #send(transport) {
+    const calls = this.#calls.splice(0);
+    const unfinished = new Set(calls);
+
+    /** @type {(index: number, result: any) => void} */
+    const onResult = (index, result) => {
+      unfinished.delete(calls[index]);
+      calls[index].resolve(calls[index].decode(result));
+    };
+
+    try {
+      if (calls.length > 1) {
+        const operations = calls.map((call) => call.operation(transport));
+        await batch(transport, operations, { ...this.#sendOptions, onResult });
+      }
+    } catch (error) {
+      if (isTransient(error) || Object(error).code === "closed") {
+        for (const call of unfinished) call.reject(error);
+        return;
+      }
+    }
+
+    // A permanent error may concern just one key, so each remaining call gets its own result.
+    for (const call of unfinished) call.alone().then(call.resolve, call.reject);
+  }
+}
+
+/** The calls that the adapters make for many keys at once. */
+class GatheredCalls {
+  #store;
+  #conditionalTimeout;
+  #reads;
+  #writes;
+  #conditionalDeletes;
+
+  /**
+   * @param {Store} store
+   * @param {number} conditionalTimeout How many seconds `deleteIfExists` may take at most.
+   */
+  constructor(store, conditionalTimeout = Infinity) {
+    const transport = transports.get(store);
+    this.#store = store;
+    this.#conditionalTimeout = Math.min(conditionalTimeout, transport?.timeout ?? Infinity);
+
+    this.#reads = new Queue(transport);
+    this.#writes = new Queue(transport);
+    this.#conditionalDeletes = new Queue(transport, { timeout: this.#conditionalTimeout });
+  }
+
+  /**
+   * @param {string} key
+   * @returns {Promise<boolean>}
+   */
+  exists(key) {
+    return this.#reads.add({
+      alone: () => this.#store.exists(key),
+      operation: ({ consistency }) => operation("get", key, { consistency, if_none_match: "*" }),
+      decode: ({ status }) => status !== 404,
+    });
+  }
+
+  /**
+   * @param {string} key
+   * @param {string} value
+   * @param {{ttl?: number, contentType?: string}} options
+   * @returns {Promise<unknown>}
+   */
+  put(key, value, options) {
+    const alone = () => this.#store.put(key, value, options);
+    if (value?.length > VALUE_LENGTH_MAX) return alone();
+
+    return this.#writes.add({
+      alone,
+      operation: ({ consistency }) => ({
+        ...rest.putOperation(key, value, options),
+        ...rest.levelOfWrite({}, consistency),
+      }),
+      decode: () => undefined,
+    });
+  }
+
+  /**
+   * @param {string} key
+   * @returns {Promise<void>}
+   */
+  delete(key) {
+    return this.#writes.add({
+      alone: () => this.#store.delete(key),
+      operation: ({ consistency }) => operation("delete", key, rest.levelOfWrite({}, consistency)),
+      decode: () => undefined,
+    });
+  }
+
+  /**
+   * Returns whether this call removed a value. Its idempotency key keeps that true after a retry.
+   * @param {string} key
+   * @returns {Promise<boolean>}
+   */
+  deleteIfExists(key) {
+    const options = { ifExists: true, timeout: this.#conditionalTimeout };
+    return this.#conditionalDeletes.add({
+      alone: () => this.#store.delete(key, options).then(() => true, falseIfConditionFailed),
+      operation: ({ consistency }) =>
+        operation("delete", key, { if_match: "*", ...rest.levelOfWrite(options, consistency) }),
+      decode: ({ status }) => status < 300,
+    });
+  }
+}
+
+/**
+ * @param {string} op
+ * @param {string} key
+ * @param {object} fields
+ */
+const operation = (op, key, fields) => ({ op, key: check.batchKey(key), ...fields });
+
+/** @param {unknown} error */
+function falseIfConditionFailed(error) {
+  if (error instanceof ConditionFailed) return false;
+  throw error;
+}
+
+module.exports = { GatheredCalls };

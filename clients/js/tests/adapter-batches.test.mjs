@@ -1,0 +1,78 @@
+// The requests behind the adapters' bulk calls, through a proxy that counts them. Run it beside `a3 dev`.
+
+import assert from "node:assert/strict";
+import { request as forward } from "node:http";
+import test from "node:test";
+import { connect } from "a3-store";
+import { SessionStore } from "a3-store/express-session";
+import { KeyvStore } from "a3-store/keyv";
+import Keyv from "keyv";
+import { numbered, serve } from "./helpers.mjs";
+
+const NODE = new URL(process.env.A3_HOST.split(",")[0]);
+const KEYS = numbered("key", 100);
+// A slow node may leave a part of a batch for the next request.
+const REQUESTS_MAX = 20;
+
+/** Returns a client, and the methods of its requests. */
+async function observed(t) {
+  const methods = [];
+  const address = await serve(t, (request, response) => {
+    methods.push(request.method);
+    const options = { method: request.method, headers: { ...request.headers, host: NODE.host } };
+    const onAnswer = (answer) => answer.pipe(response.writeHead(answer.statusCode, answer.headers));
+    request.pipe(forward(new URL(request.url, NODE), options, onAnswer).on("error", () => response.destroy()));
+  });
+  return { store: connect(address, { timeout: 30, onWarning() {} }), methods };
+}
+
+const cacheOf = (store, namespace) => new Keyv({ store: new KeyvStore({ store }), namespace, throwOnErrors: true });
+const lasting = (minutes) => ({ cookie: { expires: new Date(Date.now() + 60_000 * minutes), originalMaxAge: 60_000 * minutes } });
+
+test("Keyv's bulk calls send batches", { skip: !Keyv.prototype.setMany }, async (t) => {
+  const { store, methods } = await observed(t);
+  const cache = cacheOf(store, "bulk");
+
+  await cache.setMany(KEYS.map((key) => ({ key, value: key })));
+  assert.deepEqual(await cache.getMany(KEYS), KEYS);
+  assert.deepEqual(await cache.hasMany(["absent", ...KEYS]), [false, ...KEYS.map(() => true)]);
+  assert.ok([await cache.deleteMany(KEYS)].flat().every(Boolean));
+  assert.deepEqual(await cache.hasMany(KEYS), KEYS.map(() => false));
+
+  assert.ok(methods.length <= REQUESTS_MAX, `${methods.length} requests`);
+});
+
+test("a call that fails does not affect the others in its batch", async (t) => {
+  const adapter = new KeyvStore({ store: (await observed(t)).store, prefix: "mixed/" });
+  const longKey = "k".repeat(2000);
+  const pairs = [["a", "1"], ["invalid", 2], [longKey, "3"], ["large", "x".repeat(2 ** 20 + 1)]];
+
+  const results = await Promise.allSettled(pairs.map(([key, value]) => adapter.set(key, value)));
+
+  assert.deepEqual(results.map(({ value, reason }) => value ?? reason.name), [true, "TypeError", true, false]);
+  assert.deepEqual(await adapter.getMany(["a", longKey, "large"]), ["1", "3", undefined]);
+});
+
+test("batches of deletes redeem each token once", async (t) => {
+  const { store } = await observed(t);
+  const adapters = [new KeyvStore({ store, prefix: "race/" }), new KeyvStore({ store, prefix: "race/" })];
+  await Promise.all(KEYS.map((key) => adapters[0].set(key, "secret")));
+
+  const [first, second] = await Promise.all(adapters.map((adapter) => Promise.all(KEYS.map((key) => adapter.delete(key)))));
+
+  assert.deepEqual(KEYS.filter((_, index) => first[index] === second[index]), []);
+});
+
+test("clear ends all sessions with batches", async (t) => {
+  const { store, methods } = await observed(t);
+  const sessions = new SessionStore({ store, prefix: "clear/" });
+  await store.putMany(KEYS.map((id) => [`clear/${id}`, JSON.stringify(lasting(3 * 24 * 60))]));
+
+  await sessions.clear();
+
+  assert.ok(methods.length <= REQUESTS_MAX, `${methods.length} requests`);
+  assert.equal(await store.exists(`clear/${KEYS[0]}`), false);
+  assert.equal(Math.round(((await store.get(`clear/${KEYS[0]}/ended`)).expiresAt - Date.now()) / 86_400_000), 4);
+  await sessions.set(KEYS[0], lasting(1));
+  assert.equal(await sessions.length(), 0);
+});
