@@ -21,6 +21,11 @@ const DAY = 86_400;
 const TOUCH_TIMEOUT = 0.8;
 // How long touches are skipped after one fails, in seconds.
 const TOUCH_COOLDOWN = 30;
+// A touch is a round of Paxos, so it must move the expiry time by this part of the TTL.
+const TOUCH_CHANGE_MIN = 0.01;
+
+/** @param {import("./index.js").Entry} entry */
+const remainingTtl = ({ expiresAt }) => (Number(expiresAt ?? Infinity) - Date.now()) / 1000;
 
 /**
  * Reports to the callback if there is one, and otherwise through the promise.
@@ -104,19 +109,22 @@ class SessionStore extends session.Store {
     return reply(callback, async () => {
       const key = this.#key(id);
       const ttl = this.#ttlOf(data);
-      try {
-        if (now() >= this.#skipTouchUntil)
+      let entry = await this.#store.get(key);
+      if (!entry || Math.abs(ttl - remainingTtl(entry)) < ttl * TOUCH_CHANGE_MIN) return;
+
+      if (now() >= this.#skipTouchUntil) {
+        try {
           return void (await this.#store.touch(key, ttl, { timeout: TOUCH_TIMEOUT }));
-      } catch (error) {
-        if (!isTransient(error)) throw error;
-        this.#skipTouchUntil = now() + TOUCH_COOLDOWN;
+        } catch (error) {
+          if (!isTransient(error)) throw error;
+          this.#skipTouchUntil = now() + TOUCH_COOLDOWN;
+          entry = await this.#store.get(key);
+        }
       }
 
       // A touch needs a majority of the replicas, so fall back to a plain write. That could
       // overwrite a concurrent request's save, so wait until 10% of the TTL has passed.
-      const entry = await this.#store.get(key);
-      if (entry && Number(entry.expiresAt) - Date.now() < 1000 * ttl * 0.9)
-        await this.#save(id, entry.value, ttl);
+      if (entry && remainingTtl(entry) < ttl * 0.9) await this.#save(id, entry.value, ttl);
     });
   }
 

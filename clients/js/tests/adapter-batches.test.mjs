@@ -1,4 +1,4 @@
-// The requests behind the adapters' bulk calls, through a proxy that counts them. Run it beside `a3 dev`.
+// The requests behind the adapters' calls, through a proxy that counts them. Run it beside `a3 dev`.
 
 import assert from "node:assert/strict";
 import { request as forward } from "node:http";
@@ -75,4 +75,15 @@ test("clear ends all sessions with batches", async (t) => {
   assert.equal(Math.round(((await store.get(`clear/${KEYS[0]}/ended`)).expiresAt - Date.now()) / 86_400_000), 4);
   await sessions.set(KEYS[0], lasting(1));
   assert.equal(await sessions.length(), 0);
+});
+
+test("a touch writes only if it moves the expiry time by a hundredth of the lifetime", async (t) => {
+  const { store, methods } = await observed(t);
+  const sessions = new SessionStore({ store, prefix: "touch/" });
+  await sessions.set("id", lasting(1000));
+
+  for (const [minutes, touches] of [[1000, 0], [1005, 0], [1020, 1], [1020, 1], [60, 2]]) {
+    await sessions.touch("id", lasting(minutes));
+    assert.equal(methods.filter((method) => method === "PATCH").length, touches, `at ${minutes} minutes`);
+  }
 });
