@@ -64,7 +64,7 @@ class Queue {
     try {
       if (calls.length > 1) {
         const operations = calls.map((call) => call.operation(transport));
-        await batch(transport, operations, { ...this.#sendOptions, onResult });
+        await batch(transport, operations, this.#sendOptions, onResult);
       }
     } catch (error) {
       if (isTransient(error) || Object(error).code === "closed") {

@@ -33,11 +33,12 @@ const isDone = (result) =>
  * an operation succeeds.
  * @param {Transport} transport
  * @param {{op: string, key: string}[]} operations
- * @param {SendOptions & {onResult?: (index: number, result: any) => void}} options `onResult` is
- *   called for each operation that has finished, even if others fail.
+ * @param {SendOptions} [sendOptions]
+ * @param {(index: number, result: any) => void} [onResult] Called for each operation that has
+ *   finished, even if others fail.
  * @returns {Promise<any[]>}
  */
-async function batch(transport, operations, { onResult, ...sendOptions } = {}) {
+async function batch(transport, operations, sendOptions, onResult) {
   const encoded = operations.map(({ key, ...fields }) =>
     JSON.stringify({ ...fields, ...keyField(key) }),
   );
