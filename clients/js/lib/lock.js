@@ -3,8 +3,9 @@
 
 const { TIMEOUT_MAX } = require("./check.js");
 const { LockLost, StoreError, closedError, isTransient } = require("./errors.js");
+const { LockWaiter } = require("./lock-waiter.js");
 const rest = require("./rest.js");
-const { countdown, now, onAbort, backoff, sleep } = require("./time.js");
+const { countdown, now, onAbort, sleep } = require("./time.js");
 
 /** @import { Election, Lock } from "./shapes.js" */
 /** @import { Transport } from "./transport.js" */
@@ -136,6 +137,7 @@ class Lease {
       this.#recordOutcome(response);
       this.#remaining = this.#version ? pending.remaining : () => 0;
       this.#transport.warnIfTwoCopies(rest.jsonOf(response));
+      return response;
     } catch (error) {
       if (!isRetry && error instanceof StoreError && !error.mayBeApplied) this.#pending = undefined;
       throw error;
@@ -165,16 +167,18 @@ class Lease {
   async #acquire(deadline, survivesOutage) {
     const ttl = this.#ttl;
     const defaultTimeout = this.#transport.timeout;
+    const waiter = new LockWaiter(this.#transport, this.#key, deadline, this.#ended.signal);
 
-    for (let attempt = 0; ; await backoff(attempt++, this.#ended.signal)) {
+    for (let attempt = 0; ; attempt++) {
       if (this.#ended.signal.aborted) throw closedError();
       const timeout = attempt
         ? Math.min(defaultTimeout, Math.max(deadline - now(), 2 * this.#transport.attemptTimeout))
         : defaultTimeout;
 
+      let response;
       try {
         if (!this.#version)
-          await this.#write(
+          response = await this.#write(
             rest.write("PUT", this.#key, { ifAbsent: true, ttl, value: this.#holder }),
             timeout,
           );
@@ -191,6 +195,7 @@ class Lease {
 
       if (now() >= deadline)
         throw new DOMException(`another client has the lock "${this.#key}"`, "TimeoutError");
+      await waiter.wait(response);
     }
   }
 

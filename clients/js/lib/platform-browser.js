@@ -7,6 +7,9 @@ const TIMED_OUT =
   "timed out. If the node is up, you may have hit the browser's limit of six connections to it, " +
   "which all tabs share: each watch or mirror takes one";
 
+// Long polls must leave most of those connections to other requests, such as a lock's renewals.
+const LONG_POLLS_MAX = 1;
+
 const timers = { clearTimeout, performance, setTimeout };
 
 /**
@@ -47,6 +50,7 @@ const randomId = () => crypto.getRandomValues(new Uint32Array(4)).join("-");
 const getEnv = (name) => globalThis.process?.env?.[name] || undefined;
 
 module.exports = {
+  LONG_POLLS_MAX,
   TIMED_OUT,
   connectionsTo,
   fromBase64,

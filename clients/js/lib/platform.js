@@ -19,6 +19,8 @@ const { UndiciConnections } = require("./undici.js");
  */
 
 const TIMED_OUT = "timed out";
+// The long polls that a client may have open at once. A node accepts up to 512.
+const LONG_POLLS_MAX = 64;
 
 // A test may have replaced the globals even before this module is loaded. Sinon also replaces the
 // exports of Node's modules, and keeps the real timers in its clock.
@@ -98,6 +100,7 @@ function overrideIn(owner, variables) {
 }
 
 module.exports = {
+  LONG_POLLS_MAX,
   TIMED_OUT,
   connectionsTo,
   fromBase64,

@@ -76,6 +76,17 @@ function forKey(method, key, { onTrace }, query) {
 const read = (key, options, defaultLevel) =>
   forKey("GET", key, options, { consistency: options.consistency ?? defaultLevel });
 
+/**
+ * @param {string} key
+ * @param {string} version
+ * @param {number} seconds
+ * @returns {Request}
+ */
+const longPoll = (key, version, seconds) => ({
+  ...forKey("GET", key, {}, { consistency: "quorum", wait: duration(seconds) }),
+  headers: { "If-None-Match": `"${version}"` },
+});
+
 /** @param {PutOptions} options */
 const dependsOnEarlierWrites = ({ ttl, ifMatch, ifAbsent, ifExists, idempotencyKey }) =>
   Boolean(ttl === "keep" || ifMatch || ifAbsent || ifExists || idempotencyKey);
@@ -346,6 +357,7 @@ module.exports = {
   isResult,
   jsonOf,
   levelOfWrite,
+  longPoll,
   putOperation,
   read,
   sortable,

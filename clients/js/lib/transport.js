@@ -3,7 +3,7 @@
 
 const { StoreError, closedError, setMessage, withOutcome } = require("./errors.js");
 const { Link } = require("./link.js");
-const { TIMED_OUT } = require("./platform.js");
+const { LONG_POLLS_MAX, TIMED_OUT } = require("./platform.js");
 const { writableClusters } = require("./redirects.js");
 const rest = require("./rest.js");
 const { Attempts } = require("./retries.js");
@@ -50,6 +50,7 @@ class Transport {
   #firstAttemptPermits = new Semaphore(PERMITS_MAX);
   #retryPermits = new Semaphore(PERMITS_MAX);
   #succeededAt = 0;
+  #longPollCount = 0;
   /** @type {Map<string, number>} */
   #quietUntil = new Map();
 
@@ -225,6 +226,28 @@ class Transport {
       clearTimeout(timer);
       done.abort();
     }
+  }
+
+  /**
+   * Returns the status of a long poll, or undefined if it got no response or was not sent. A poll
+   * only saves time, so it is not retried, and its failure does not count against the node.
+   * @param {Request} request
+   * @param {number} node
+   * @param {number} limit The timeout in seconds.
+   * @param {AbortSignal} signal
+   */
+  async longPoll(request, node, limit, signal) {
+    const { link } = this;
+    if (this.#longPollCount >= LONG_POLLS_MAX || signal.aborted) return undefined;
+
+    this.#longPollCount++;
+    const outcome = await withTimeout(limit, signal, async (abort) => {
+      const incoming = await link.send(request, { link, node, limit, abort });
+      await incoming.bytes();
+      return incoming.statusCode;
+    });
+    this.#longPollCount--;
+    return "result" in outcome ? outcome.result : undefined;
   }
 
   /**

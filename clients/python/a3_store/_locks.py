@@ -12,9 +12,9 @@ from . import _requests as requests
 from ._clock import monotonic
 from ._errors import LockLost, StoreError, closed_error, log
 from ._io import Signal, block
+from ._lock_waiter import LockWaiter, Refusal
 from ._requests import Consistency, Duration, Request
 from ._responses import sortable
-from ._retries import backoff
 from ._routes import Routes
 from ._transport import Transport
 
@@ -144,13 +144,14 @@ class Lease:
         options = self.options
         timeout = self.transport.settings.timeout
         deadline = monotonic() + options.wait
-        attempt = 0
+        waiter = LockWaiter(self.transport, options.key, deadline, self.ended)
         failure: StoreError | None = None
 
         while True:
+            refusal = None
             try:
-                await self._write(
-                    min(timeout, max(deadline - monotonic(), 1)) if attempt else timeout
+                refusal = await self._write(
+                    min(timeout, max(deadline - monotonic(), 1)) if waiter.attempts else timeout
                 )
                 survives_outage = True
                 failure = None
@@ -174,8 +175,7 @@ class Lease:
 
             if monotonic() >= deadline:
                 raise TimeoutError(f"another client has the lock {options.key!r}") from failure
-            await self.io.wait(self.ended, timeout=backoff(attempt))
-            attempt += 1
+            await waiter.wait(refusal)
 
     def _start_holding(self) -> Lock:
         if self._survives_close:
@@ -215,7 +215,7 @@ class Lease:
             self.io.spawn(self._delete(), self.released).listen(self.released.set)
         await self.io.wait(self.released, timeout=timeout)
 
-    async def _write(self, timeout: float) -> None:
+    async def _write(self, timeout: float) -> Refusal | None:
         """Tries to acquire the lock, or renews it."""
         key = self.options.key
         ttl = self.options.ttl
@@ -241,6 +241,9 @@ class Lease:
         )
         self._pending = None
         self.transport.warn_if_two_copies(response.json())
+
+        is_refused = response.status == 412 and response.version
+        return Refusal(response.version, request.answered_by or 0) if is_refused else None
 
     async def _renew(self) -> None:
         try:

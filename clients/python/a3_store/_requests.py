@@ -84,6 +84,11 @@ def key_path(key: str) -> str:
     return "/kv/" + quote(key_bytes(key), safe="")
 
 
+def long_poll(key: str, version: str, wait: float) -> Request:
+    path = target(key_path(key), consistency="quorum", wait=ttl_text(wait))
+    return Request("GET", path, None, {"If-None-Match": f'"{version}"'})
+
+
 def write(
     method: str,
     key: str,

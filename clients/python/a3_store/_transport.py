@@ -19,6 +19,8 @@ from ._settings import Settings, find_addresses
 # A hedged request is resent at this interval until a node responds, up to `HEDGES_MAX` copies.
 HEDGE_DELAY = 0.15
 HEDGES_MAX = 9
+# The long polls that a client may have open at once, which leaves connections for other requests.
+LONG_POLLS_MAX = 64
 TRACE_TIMEOUT = 2
 WARNING_INTERVAL = 10
 # A body of at least this many bytes may be too large to upload within one attempt.
@@ -50,6 +52,7 @@ class Transport:
         self.final_errors: tuple[type[StoreError], ...] = ()
         """Transient errors that are not retried because the caller has a fallback."""
         self._closing = Signal()
+        self._long_polls: set[Signal] = set()
         self._has_warned = False
         self._logged_at = self._succeeded_at = -math.inf
         self._hold_logged_at = -math.inf
@@ -272,6 +275,31 @@ class Transport:
                 await self.io.wait(stop, *running, timeout=HEDGE_DELAY)
             raise closed_error()
         finally:
+            done.set()
+
+    async def long_poll(
+        self, request: Request, node: int, timeout: float, stop: Signal
+    ) -> int | None:
+        """Returns the status of a long poll, or None if it got no response or was not sent.
+
+        A poll only saves time, so it is not retried, and its failure does not count against the
+        node.
+        """
+        if len(self._long_polls) >= LONG_POLLS_MAX or stop.is_set:
+            return None
+
+        # A test may have switched to a smaller cluster since the node answered.
+        addresses = self.routes.addresses
+        address = addresses[node % len(addresses)]
+        done = Signal(stop)
+        try:
+            self._long_polls.add(done)
+            # A job lets `stop` interrupt the blocking client too.
+            job = self.io.spawn(self.io.send(address, request, timeout), done)
+            await self.io.wait(job, stop, timeout=timeout)
+            return job.value.status if job.is_set and not job.error else None
+        finally:
+            self._long_polls.discard(done)
             done.set()
 
     async def request_key(

@@ -1,0 +1,47 @@
+"""The requests behind lock waits."""
+
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import pytest
+from both import until
+
+from a3_store import Store
+from a3_store._aiohttp import AsyncIo
+from a3_store._requests import Request
+from a3_store._urllib3 import BlockingIo
+
+
+@pytest.fixture
+def sent(monkeypatch: pytest.MonkeyPatch) -> list[Request]:
+    requests: list[Request] = []
+
+    def recording(send: Callable[..., Any]) -> Callable[..., Any]:
+        def record_and_send(io: object, address: object, request: Request, timeout: float) -> Any:
+            requests.append(request)
+            return send(io, address, request, timeout)
+
+        return record_and_send
+
+    for io in (BlockingIo, AsyncIo):
+        monkeypatch.setattr(io, "send", recording(io.send))
+    return requests
+
+
+def test_lock_waiter_polls_until_the_release(store: Store, key: str, sent: list[Request]) -> None:
+    def wait_for_lock() -> bool:
+        with store.lock(key, wait=60) as lock:
+            return lock.held
+
+    version = store.put(key, "another holder", if_absent=True)
+
+    with ThreadPoolExecutor() as pool:
+        waiter = pool.submit(wait_for_lock)
+        try:
+            until(lambda: any("wait=" in request.target and version in request.headers["If-None-Match"] for request in sent), 10)
+            assert not waiter.done()
+        finally:
+            store.delete(key, if_match=version)
+
+        assert waiter.result()
