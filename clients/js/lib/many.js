@@ -4,6 +4,8 @@
 const { StoreError, withOutcome } = require("./errors.js");
 const { keyField, keyOf } = require("./keys.js");
 const rest = require("./rest.js");
+const { now } = require("./time.js");
+const { folderOf } = require("./value-sizes.js");
 
 /** @import { Consistency, Entry } from "./shapes.js" */
 /** @import { SendOptions, Transport } from "./transport.js" */
@@ -151,49 +153,79 @@ class ReadBatchSize {
 }
 
 /**
- * Yields the state of each key, in order. Values that do not fit into the first response are read
- * when the caller is ready for them.
+ * Yields the state of each key, in order. Large values, and those that do not fit into the first
+ * response, are read in requests of their own when the caller is ready for them.
  * @param {Transport} transport
  * @param {string[]} keys
  * @param {Consistency | undefined} consistency
  * @param {SendOptions} [sendOptions]
+ * @param {number} concurrencyMax How many of those requests may run at once.
  * @returns {AsyncGenerator<rest.ReadResult>}
  */
-async function* readMany(transport, keys, consistency, sendOptions) {
-  /** The results that have not been yielded yet, by index. @type {Map<number, any>} */
-  const results = new Map();
+async function* readMany(transport, keys, consistency, sendOptions, concurrencyMax = 1) {
+  /** The states that have not been yielded yet, by index. @type {Map<number, rest.ReadResult>} */
+  const states = new Map();
   const batchSize = new ReadBatchSize();
+  const { valueSizes } = transport;
+  const folder = folderOf(keys);
+  let concurrency = 1;
 
-  /** @param {number} start */
-  async function readBatchFrom(start) {
+  /**
+   * @param {number} start
+   * @param {number} countMax
+   */
+  function unreadFrom(start, countMax) {
     const indexes = [];
-    for (let index = start; index < keys.length && indexes.length < batchSize.keys; index++) {
-      if (!results.has(index)) indexes.push(index);
+    for (let index = start; index < keys.length && indexes.length < countMax; index++) {
+      if (!states.has(index)) indexes.push(index);
     }
+    return indexes;
+  }
 
+  /** @param {number[]} indexes */
+  async function readBatch(indexes) {
     const operations = indexes.map((index) => ({ op: "get", key: keys[index], consistency }));
     const replies = await batch(transport, operations, sendOptions);
+
+    let count = 0;
+    let bytes = 0;
     for (const [position, reply] of replies.entries()) {
-      if (!didNotFit(reply)) results.set(indexes[position], reply);
+      if (didNotFit(reply)) continue;
+      states.set(indexes[position], stateOf(operations[position].key, reply));
+      count++;
+      bytes += valueBytes(reply.record);
     }
+    if (count) valueSizes.setAverage(folder, bytes / count);
 
     if (replies.some(didNotFit)) batchSize.shrinkTo(replies.flatMap(({ record }) => record ?? []));
     else for (const { record } of replies) batchSize.sample(valueBytes(record));
   }
 
-  for (const [index, key] of keys.entries()) {
-    if (!results.has(index) && batchSize.keys >= VALUES_PER_BATCH_MIN) await readBatchFrom(index);
-
-    const result = results.get(index);
-    results.delete(index);
-    if (result) {
-      yield stateOf(key, result);
-      continue;
+  /** @param {number[]} indexes */
+  async function readSeparately(indexes) {
+    const startedAt = now();
+    const reads = indexes.map((index) => readOne(transport, keys[index], consistency, sendOptions));
+    for (const [position, state] of (await Promise.all(reads)).entries()) {
+      const bytes = state.entry?.value.length ?? 0;
+      states.set(indexes[position], state);
+      batchSize.sample(bytes);
+      valueSizes.addSample(folder, bytes);
     }
 
-    const state = await readOne(transport, key, consistency, sendOptions);
-    batchSize.sample(state.entry?.value.length ?? 0);
-    yield state;
+    // The requests share the link, and each must finish within one attempt.
+    const isFast = now() - startedAt < transport.attemptTimeout / 4;
+    concurrency = isFast ? Math.min(2 * concurrency, concurrencyMax) : Math.ceil(concurrency / 2);
+  }
+
+  for (const index of keys.keys()) {
+    // Without concurrency, separate requests would cost a round trip for each value.
+    const areLarge = concurrencyMax > 1 && valueSizes.areLarge(folder);
+    if (!states.has(index) && !areLarge && batchSize.keys >= VALUES_PER_BATCH_MIN)
+      await readBatch(unreadFrom(index, batchSize.keys));
+    if (!states.has(index)) await readSeparately(unreadFrom(index, concurrency));
+
+    yield /** @type {rest.ReadResult} */ (states.get(index));
+    states.delete(index);
   }
 }
 

@@ -19,6 +19,9 @@ const { Watch, changeOf, mirror } = require("./watch.js");
  *   ReadOptions, Receipts, Ttl, WriteOptions } from "./shapes.js"
  */
 
+// How many large values `getMany` reads at once.
+const LARGE_READS_MAX = 8;
+
 // The options that each kind of call accepts.
 const CLIENT_OPTIONS = [
   "token",
@@ -292,7 +295,8 @@ class Store {
     const validKeys = check.list("keys", keys).map(check.batchKey);
 
     const map = new Map();
-    for await (const { key, entry } of readMany(this.#transport, validKeys, consistency)) {
+    const states = readMany(this.#transport, validKeys, consistency, {}, LARGE_READS_MAX);
+    for await (const { key, entry } of states) {
       if (entry) map.set(key, entry);
     }
     return map;

@@ -7,7 +7,12 @@ import { numbered, serve } from "./helpers.mjs";
 
 const VERSION = "0000000000000001-1-0";
 const LARGE_BYTES = 10_000;
-const valueOf = (key) => (key.startsWith("large") ? "x".repeat(LARGE_BYTES) : key);
+const HUGE_BYTES = 500_000;
+
+function valueOf(key) {
+  if (key.startsWith("huge")) return key.padEnd(HUGE_BYTES);
+  return key.startsWith("large") ? "x".repeat(LARGE_BYTES) : key;
+}
 
 /** Starts a node whose batches have room for `fitting` large values. It logs the keys of each request. */
 function fakeNode(t, fitting, requests) {
@@ -57,4 +62,25 @@ test("runs of small values do not make the replicas load the large ones again an
   // The first batch asks for all 480, and each is then loaded at most twice more.
   const loads = requests.flat().filter((key) => key.startsWith("large")).length;
   assert.ok(loads <= 3 * 480, `${loads} loads`);
+});
+
+test("a folder whose values were large is read without a batch, until they are small again", async (t) => {
+  const requests = [];
+  const store = connect(await fakeNode(t, Infinity, requests), { timeout: 30 });
+  t.after(() => store.close());
+  const hugeKeys = numbered("huge-", 20);
+  await store.getMany(hugeKeys);
+
+  requests.length = 0;
+  const entries = await store.getMany(hugeKeys);
+
+  assert.deepEqual([...entries.values()].map((entry) => entry.text()), hugeKeys.map(valueOf));
+  assert.deepEqual(requests.map((keys) => keys.length), hugeKeys.map(() => 1));
+
+  requests.length = 0;
+  await store.getMany(numbered("other/", 100));
+  assert.equal(requests.length, 1);
+
+  await store.getMany(numbered("small-", 900));
+  assert.ok(requests.length <= 20, `${requests.length} requests`);
 });

@@ -1,9 +1,10 @@
 """Single-key reads, batch reads and listings, shared by calls and watches."""
 
 import math
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from . import _batches
+from ._clock import monotonic
 from ._io import Signal
 from ._requests import (
     LISTING_LEVELS,
@@ -18,7 +19,10 @@ from ._requests import (
 )
 from ._responses import Entry, Json, ReadResult, entry_of, key_of
 from ._transport import Transport
+from ._value_sizes import folder_of
 
+# How many large values a call reads at once.
+READS_MAX = 8
 PAGE_SIZE_MAX = 1000
 # After a slow attempt, little time is left and TCP starts over on a new connection. So the page
 # size drops sharply, and then doubles with each page, like TCP's own window.
@@ -45,19 +49,69 @@ async def read(
 async def read_many(
     transport: Transport, keys: Iterable[str], level: Consistency | None, stop: Signal | None = None
 ) -> dict[str, ReadResult]:
+    """Reads small values in batches, and large ones in concurrent requests of their own."""
     operations = {key: _batches.operation("get", key) for key in keys}
-    results = await _batches.run(transport, operations, level, stop)
-
+    folder = folder_of(list(operations))
+    sizes = transport.value_sizes
     found: dict[str, ReadResult] = {}
-    for key in operations:
-        result = results[key]
-        if record := result.get("record"):
-            found[key] = entry_of(record), record["version"]
-        elif result["status"] == 404:
-            found[key] = None, result.get("version", "")
-        else:  # The response hit its size limit. Values this large gain nothing from batching.
-            found[key] = await read(transport, key, level, stop=stop)
-    return found
+
+    async def read_separately(keys: list[str], should_continue: Callable[[], bool]) -> None:
+        start = 0
+        concurrency = 1
+        while start < len(keys) and should_continue():
+            started_at = monotonic()
+            group = keys[start : start + concurrency]
+            for key, result in (await _read_concurrently(transport, group, level, stop)).items():
+                found[key] = result
+                sizes.add_sample(folder, _size_of(result))
+            start += concurrency
+
+            # The requests share the link, and each must finish within one attempt.
+            is_fast = monotonic() - started_at < transport.settings.attempt_timeout / 4
+            concurrency = min(2 * concurrency, READS_MAX) if is_fast else max(concurrency // 2, 1)
+
+    await read_separately(list(operations), lambda: sizes.are_large(folder))
+
+    remaining = {key: operation for key, operation in operations.items() if key not in found}
+    results = await _batches.run(transport, remaining, level, stop)
+    batched = {key: state for key, result in results.items() if (state := _state_of(result))}
+    if batched:
+        sizes.set_average(folder, sum(map(_size_of, batched.values())) / len(batched))
+    found |= batched
+
+    # These did not fit into a response.
+    await read_separately([key for key in remaining if key not in found], lambda: True)
+    return {key: found[key] for key in operations}
+
+
+async def _read_concurrently(
+    transport: Transport, keys: list[str], level: Consistency | None, stop: Signal | None
+) -> dict[str, ReadResult]:
+    first, *others = keys
+    done = Signal()
+    try:
+        jobs = {
+            key: transport.io.spawn(read(transport, key, level, stop=stop), done) for key in others
+        }
+        found = {first: await read(transport, first, level, stop=stop)}
+        for key, job in jobs.items():
+            await transport.io.wait(job)
+            found[key] = job.result()
+        return found
+    finally:
+        done.set()
+
+
+def _state_of(result: Json) -> ReadResult | None:
+    """Decodes the result of a batch's read. Returns None if the response had no room for it."""
+    if record := result.get("record"):
+        return entry_of(record), record["version"]
+    return (None, result.get("version", "")) if result["status"] == 404 else None
+
+
+def _size_of(result: ReadResult) -> int:
+    entry, _ = result
+    return len(entry.value) if entry else 0
 
 
 class Listing:

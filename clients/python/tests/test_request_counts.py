@@ -1,5 +1,6 @@
-"""The requests behind lock waits."""
+"""The requests behind lock waits and reads of large values."""
 
+import os
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
@@ -27,6 +28,23 @@ def sent(monkeypatch: pytest.MonkeyPatch) -> list[Request]:
     for io in (BlockingIo, AsyncIo):
         monkeypatch.setattr(io, "send", recording(io.send))
     return requests
+
+
+def test_large_values_are_read_without_a_batch_until_they_are_small_again(store: Store, key: str, sent: list[Request]) -> None:
+    large = {f"{key}{number}": os.urandom(500_000) for number in range(12)}
+    small = {f"{key}small{number}": b"1" for number in range(100)}
+    store.put_many(large | small)
+    store.get_many(large)
+
+    sent.clear()
+    entries = store.get_many([key + "absent", *large])
+
+    assert [(name, entry.value) for name, entry in entries.items()] == list(large.items())
+    assert {request.method for request in sent} == {"GET"}
+
+    sent.clear()
+    assert list(store.get_many(small)) == list(small)
+    assert len(sent) <= 20
 
 
 def test_lock_waiter_polls_until_the_release(store: Store, key: str, sent: list[Request]) -> None:
