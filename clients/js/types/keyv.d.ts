@@ -24,6 +24,8 @@ export class KeyvStore extends EventEmitter<[never]> {
     getMany(keys: string[]): Promise<any[]>;
     /** @param {string} key */
     has(key: string): Promise<boolean>;
+    /** @param {string[]} keys */
+    hasMany(keys: string[]): Promise<boolean[]>;
     /**
      * @param {string} key
      * @param {string} value
