@@ -16,7 +16,7 @@ from ._lock_waiter import LockWaiter, Refusal
 from ._requests import Consistency, Duration, Request
 from ._responses import sortable
 from ._routes import Routes
-from ._transport import Transport
+from ._transport import HEDGE_DELAY, Transport
 
 # The longest that `close()` waits for work to stop and its lock to be released, in seconds.
 CLOSE_TIMEOUT = 1.5
@@ -24,6 +24,8 @@ CLOSE_TIMEOUT = 1.5
 CLOCK_CHECK_INTERVAL = 0.25
 # How long a candidate waits before campaigning again, which gives others a chance to win.
 CAMPAIGN_DELAY = 1
+# A waiter's attempt is often slow because it queues behind its rivals, so copies would not help.
+WAITER_HEDGE_DELAY = 1
 
 # Every lease in this process, tracked from its first request until it is released.
 _leases: set["Lease"] = set()
@@ -151,7 +153,10 @@ class Lease:
             refusal = None
             try:
                 refusal = await self._write(
-                    min(timeout, max(deadline - monotonic(), 1)) if waiter.attempts else timeout
+                    min(timeout, max(deadline - monotonic(), 1)) if waiter.attempts else timeout,
+                    WAITER_HEDGE_DELAY
+                    if waiter.attempts and deadline - monotonic() > timeout
+                    else HEDGE_DELAY,
                 )
                 survives_outage = True
                 failure = None
@@ -215,7 +220,7 @@ class Lease:
             self.io.spawn(self._delete(), self.released).listen(self.released.set)
         await self.io.wait(self.released, timeout=timeout)
 
-    async def _write(self, timeout: float) -> Refusal | None:
+    async def _write(self, timeout: float, hedge_delay: float = HEDGE_DELAY) -> Refusal | None:
         """Tries to acquire the lock, or renews it."""
         key = self.options.key
         ttl = self.options.ttl
@@ -230,7 +235,7 @@ class Lease:
         request, expiry = self._pending = self._pending or (request, Expiry.after(ttl))
 
         try:
-            response = await self.transport.send_hedged(request, self.ended, timeout)
+            response = await self.transport.send_hedged(request, self.ended, timeout, hedge_delay)
         except StoreError:
             if not (request.may_be_applied or self.ended.is_set):
                 self._pending = None

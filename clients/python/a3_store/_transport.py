@@ -238,7 +238,9 @@ class Transport:
         if cluster_id and cluster_id not in test_clusters:
             raise _redirects.refused_write(address.url)
 
-    async def send_hedged(self, request: Request, stop: Signal, timeout: float) -> Response:
+    async def send_hedged(
+        self, request: Request, stop: Signal, timeout: float, delay: float = HEDGE_DELAY
+    ) -> Response:
         """Sends a write to more and more nodes until one responds.
 
         The write must have an idempotency key. Setting `stop` interrupts the call immediately.
@@ -274,7 +276,7 @@ class Transport:
                     )
                     jobs.append(self.io.spawn(hedge, done))
                     running.append(jobs[-1])
-                await self.io.wait(stop, *running, timeout=HEDGE_DELAY)
+                await self.io.wait(stop, *running, timeout=delay)
             raise closed_error()
         finally:
             done.set()
