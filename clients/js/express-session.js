@@ -9,6 +9,7 @@ const session = require("express-session");
 const { hashIfTooLong, clampTtl } = require("./lib/adapters.js");
 const check = require("./lib/check.js");
 const { isTransient } = require("./lib/errors.js");
+const { GatheredCalls } = require("./lib/gather.js");
 const { connect } = require("./lib/store.js");
 const { now } = require("./lib/time.js");
 
@@ -20,6 +21,11 @@ const DAY = 86_400;
 const TOUCH_TIMEOUT = 0.8;
 // How long touches are skipped after one fails, in seconds.
 const TOUCH_COOLDOWN = 30;
+// A touch is a round of Paxos, so it must move the expiry time by this part of the TTL.
+const TOUCH_CHANGE_MIN = 0.01;
+
+/** @param {import("./index.js").Entry} entry */
+const remainingTtl = ({ expiresAt }) => (Number(expiresAt ?? Infinity) - Date.now()) / 1000;
 
 /**
  * Reports to the callback if there is one, and otherwise through the promise.
@@ -43,6 +49,7 @@ function reply(callback, work) {
 
 class SessionStore extends session.Store {
   #store;
+  #gathered;
   #prefix;
   #ttl;
   #skipTouchUntil = 0;
@@ -61,6 +68,7 @@ class SessionStore extends session.Store {
       ttl = DAY,
     } = check.adapterOptions(options, "ttl");
     this.#store = store;
+    this.#gathered = new GatheredCalls(store);
     this.#prefix = prefix;
     this.#ttl = check.argument("this ttl", ttl);
   }
@@ -101,19 +109,22 @@ class SessionStore extends session.Store {
     return reply(callback, async () => {
       const key = this.#key(id);
       const ttl = this.#ttlOf(data);
-      try {
-        if (now() >= this.#skipTouchUntil)
+      let entry = await this.#store.get(key);
+      if (!entry || Math.abs(ttl - remainingTtl(entry)) < ttl * TOUCH_CHANGE_MIN) return;
+
+      if (now() >= this.#skipTouchUntil) {
+        try {
           return void (await this.#store.touch(key, ttl, { timeout: TOUCH_TIMEOUT }));
-      } catch (error) {
-        if (!isTransient(error)) throw error;
-        this.#skipTouchUntil = now() + TOUCH_COOLDOWN;
+        } catch (error) {
+          if (!isTransient(error)) throw error;
+          this.#skipTouchUntil = now() + TOUCH_COOLDOWN;
+          entry = await this.#store.get(key);
+        }
       }
 
       // A touch needs a majority of the replicas, so fall back to a plain write. That could
       // overwrite a concurrent request's save, so wait until 10% of the TTL has passed.
-      const entry = await this.#store.get(key);
-      if (entry && Number(entry.expiresAt) - Date.now() < 1000 * ttl * 0.9)
-        await this.#save(id, entry.value, ttl);
+      if (entry && remainingTtl(entry) < ttl * 0.9) await this.#save(id, entry.value, ttl);
     });
   }
 
@@ -138,7 +149,8 @@ class SessionStore extends session.Store {
   /** @param {Callback<void>} [callback] */
   clear(callback) {
     return reply(callback, async () => {
-      for (const [id] of await this.#sessions()) await this.#logOut(id);
+      const sessions = await this.#sessions();
+      await Promise.all(sessions.map(([id, data]) => this.#end(id, data)));
     });
   }
 
@@ -184,12 +196,20 @@ class SessionStore extends session.Store {
 
   /** @param {string} id */
   async #logOut(id) {
+    await this.#end(id, (await this.#store.get(this.#key(id)))?.json());
+  }
+
+  /**
+   * @param {string} id
+   * @param {SessionData | undefined} data
+   */
+  async #end(id, data) {
     // The marker must outlive the session, in case a process dies halfway through `#save`.
-    const maxAge = (await this.#store.get(this.#key(id)))?.json().cookie?.originalMaxAge;
-    await this.#store.put(this.#logoutMarkerKey(id), "", {
+    const maxAge = data?.cookie?.originalMaxAge ?? 0;
+    await this.#gathered.put(this.#logoutMarkerKey(id), "", {
       ttl: clampTtl((maxAge > 0 ? maxAge / 1000 : this.#ttl) + DAY),
     });
-    await this.#store.delete(this.#key(id));
+    await this.#gathered.delete(this.#key(id));
   }
 
   /** @returns {Promise<[string, SessionData][]>} */

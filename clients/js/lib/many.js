@@ -2,7 +2,10 @@
 "use strict";
 
 const { StoreError, withOutcome } = require("./errors.js");
+const { keyField, keyOf } = require("./keys.js");
 const rest = require("./rest.js");
+const { now } = require("./time.js");
+const { folderOf } = require("./value-sizes.js");
 
 /** @import { Consistency, Entry } from "./shapes.js" */
 /** @import { SendOptions, Transport } from "./transport.js" */
@@ -22,18 +25,25 @@ const didNotFit = (result) => result.problem?.code === "batch-answer-full";
 
 /** @param {any} result */
 const isDone = (result) =>
-  !result.problem || result.problem.code === "no-such-key" || didNotFit(result);
+  !result.problem ||
+  result.problem.code === "no-such-key" ||
+  result.status === 412 ||
+  didNotFit(result);
 
 /**
  * Returns each operation's result. Failed operations are retried, and the timeout restarts whenever
  * an operation succeeds.
  * @param {Transport} transport
- * @param {{op: string, key?: string}[]} operations
+ * @param {{op: string, key: string}[]} operations
  * @param {SendOptions} [sendOptions]
+ * @param {(index: number, result: any) => void} [onResult] Called for each operation that has
+ *   finished, even if others fail.
  * @returns {Promise<any[]>}
  */
-async function batch(transport, operations, sendOptions) {
-  const encoded = operations.map((operation) => JSON.stringify(operation));
+async function batch(transport, operations, sendOptions, onResult) {
+  const encoded = operations.map(({ key, ...fields }) =>
+    JSON.stringify({ ...fields, ...keyField(key) }),
+  );
   const isWrite = operations[0]?.op !== "get";
 
   // Give the node a shorter timeout, so that partial results arrive before we give up.
@@ -62,7 +72,7 @@ async function batch(transport, operations, sendOptions) {
     }
 
     const indexes = pending.slice(0, batchSize);
-    if (isWrite) request.writtenKeys = indexes.flatMap((index) => operations[index].key ?? []);
+    if (isWrite) request.writtenKeys = indexes.map((index) => operations[index].key);
     request.body = `{"ops":[${indexes.map((index) => encoded[index])}]}`;
   }
 
@@ -92,7 +102,11 @@ async function batch(transport, operations, sendOptions) {
       fill();
       await transport.request(request, { ...sendOptions, onRetry });
 
-      const unfinished = pending.splice(0, batchSize).filter((index) => !isDone(results[index]));
+      const unfinished = [];
+      for (const index of pending.splice(0, batchSize)) {
+        if (isDone(results[index])) onResult?.(index, results[index]);
+        else unfinished.push(index);
+      }
       pending.unshift(...unfinished);
       batchSizeMax = Math.min(2 * batchSizeMax, KEYS_MAX);
     }
@@ -139,49 +153,79 @@ class ReadBatchSize {
 }
 
 /**
- * Yields the state of each key, in order. Values that do not fit into the first response are read
- * when the caller is ready for them.
+ * Yields the state of each key, in order. Large values, and those that do not fit into the first
+ * response, are read in requests of their own when the caller is ready for them.
  * @param {Transport} transport
  * @param {string[]} keys
  * @param {Consistency | undefined} consistency
  * @param {SendOptions} [sendOptions]
+ * @param {number} concurrencyMax How many of those requests may run at once.
  * @returns {AsyncGenerator<rest.ReadResult>}
  */
-async function* readMany(transport, keys, consistency, sendOptions) {
-  /** The results that have not been yielded yet, by index. @type {Map<number, any>} */
-  const results = new Map();
+async function* readMany(transport, keys, consistency, sendOptions, concurrencyMax = 1) {
+  /** The states that have not been yielded yet, by index. @type {Map<number, rest.ReadResult>} */
+  const states = new Map();
   const batchSize = new ReadBatchSize();
+  const { valueSizes } = transport;
+  const folder = folderOf(keys);
+  let concurrency = 1;
 
-  /** @param {number} start */
-  async function readBatchFrom(start) {
+  /**
+   * @param {number} start
+   * @param {number} countMax
+   */
+  function unreadFrom(start, countMax) {
     const indexes = [];
-    for (let index = start; index < keys.length && indexes.length < batchSize.keys; index++) {
-      if (!results.has(index)) indexes.push(index);
+    for (let index = start; index < keys.length && indexes.length < countMax; index++) {
+      if (!states.has(index)) indexes.push(index);
     }
+    return indexes;
+  }
 
+  /** @param {number[]} indexes */
+  async function readBatch(indexes) {
     const operations = indexes.map((index) => ({ op: "get", key: keys[index], consistency }));
     const replies = await batch(transport, operations, sendOptions);
+
+    let count = 0;
+    let bytes = 0;
     for (const [position, reply] of replies.entries()) {
-      if (!didNotFit(reply)) results.set(indexes[position], reply);
+      if (didNotFit(reply)) continue;
+      states.set(indexes[position], stateOf(operations[position].key, reply));
+      count++;
+      bytes += valueBytes(reply.record);
     }
+    if (count) valueSizes.setAverage(folder, bytes / count);
 
     if (replies.some(didNotFit)) batchSize.shrinkTo(replies.flatMap(({ record }) => record ?? []));
     else for (const { record } of replies) batchSize.sample(valueBytes(record));
   }
 
-  for (const [index, key] of keys.entries()) {
-    if (!results.has(index) && batchSize.keys >= VALUES_PER_BATCH_MIN) await readBatchFrom(index);
-
-    const result = results.get(index);
-    results.delete(index);
-    if (result) {
-      yield stateOf(key, result);
-      continue;
+  /** @param {number[]} indexes */
+  async function readSeparately(indexes) {
+    const startedAt = now();
+    const reads = indexes.map((index) => readOne(transport, keys[index], consistency, sendOptions));
+    for (const [position, state] of (await Promise.all(reads)).entries()) {
+      const bytes = state.entry?.value.length ?? 0;
+      states.set(indexes[position], state);
+      batchSize.sample(bytes);
+      valueSizes.addSample(folder, bytes);
     }
 
-    const state = await readOne(transport, key, consistency, sendOptions);
-    batchSize.sample(state.entry?.value.length ?? 0);
-    yield state;
+    // The requests share the link, and each must finish within one attempt.
+    const isFast = now() - startedAt < transport.attemptTimeout / 4;
+    concurrency = isFast ? Math.min(2 * concurrency, concurrencyMax) : Math.ceil(concurrency / 2);
+  }
+
+  for (const index of keys.keys()) {
+    // Without concurrency, separate requests would cost a round trip for each value.
+    const areLarge = concurrencyMax > 1 && valueSizes.areLarge(folder);
+    if (!states.has(index) && !areLarge && batchSize.keys >= VALUES_PER_BATCH_MIN)
+      await readBatch(unreadFrom(index, batchSize.keys));
+    if (!states.has(index)) await readSeparately(unreadFrom(index, concurrency));
+
+    yield /** @type {rest.ReadResult} */ (states.get(index));
+    states.delete(index);
   }
 }
 
@@ -218,17 +262,17 @@ async function readOne(transport, key, consistency, sendOptions) {
 }
 
 /**
- * Yields each page's items. Keys that are not UTF-8 are skipped unless `includeBinaryKeys` is set.
+ * Yields each page's items.
  * @param {Transport} transport
  * @param {string} prefix
- * @param {ListOptions & {values?: "true", includeBinaryKeys?: boolean}} options
+ * @param {ListOptions & {values?: "true"}} options
  * @param {SendOptions} [sendOptions]
  * @returns {AsyncGenerator<{key: string, key_base64?: string}[]>}
  */
 async function* pages(
   transport,
   prefix,
-  { after, limit = Infinity, consistency, values, includeBinaryKeys },
+  { after, limit = Infinity, consistency, values },
   sendOptions,
 ) {
   const attemptTimeout = Math.min(transport.attemptTimeout, transport.timeout / 2);
@@ -249,12 +293,9 @@ async function* pages(
     };
 
     const page = rest.jsonOf(await transport.request(request, { ...sendOptions, onRetry }));
-    const items = /** @type {any[]} */ (page.items).filter(
-      (item) => includeBinaryKeys || !item.key_base64,
-    );
-    yield items;
+    yield page.items;
 
-    limit -= items.length;
+    limit -= page.items.length;
     cursor = page.next ?? null;
     pageSize = Math.min(2 * pageSize, KEYS_MAX);
   }
@@ -273,7 +314,7 @@ async function* entries(transport, prefix, { after, limit, consistency = "quorum
     for (const item of items) {
       const entry =
         rest.entryOfItem(item) ??
-        (await readOne(transport, item.key, consistency, sendOptions)).entry;
+        (await readOne(transport, keyOf(item), consistency, sendOptions)).entry;
       if (entry) yield entry;
     }
   }

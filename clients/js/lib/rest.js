@@ -3,7 +3,8 @@
 
 const check = require("./check.js");
 const { ConditionFailed, OutOfRange, StoreError } = require("./errors.js");
-const { fromBase64, randomId, toBytes, toText } = require("./platform.js");
+const { keyOf, percentEncode } = require("./keys.js");
+const { fromBase64, randomId, toBase64, toBytes, toText } = require("./platform.js");
 
 /** @import { Consistency, Entry, PutOptions, ReadOptions, Ttl } from "./shapes.js" */
 /**
@@ -48,7 +49,7 @@ function target(path, query) {
   let text = "";
   for (const [name, value] of Object.entries(query)) {
     if (value !== undefined && value !== "")
-      text += `${text ? "&" : "?"}${name}=${encodeURIComponent(value)}`;
+      text += `${text ? "&" : "?"}${name}=${percentEncode(String(value))}`;
   }
   return path + text;
 }
@@ -61,7 +62,7 @@ function target(path, query) {
  * @returns {Request}
  */
 function forKey(method, key, { onTrace }, query) {
-  const path = `/kv/${encodeURIComponent(check.key(key))}`;
+  const path = `/kv/${percentEncode(check.key(key))}`;
   // At level `one`, a client must stick to one node in order to read its own writes.
   const route = query.consistency === "one" ? undefined : method + path;
   return { method, path: target(path, onTrace ? { ...query, trace: "true" } : query), route };
@@ -74,6 +75,17 @@ function forKey(method, key, { onTrace }, query) {
  */
 const read = (key, options, defaultLevel) =>
   forKey("GET", key, options, { consistency: options.consistency ?? defaultLevel });
+
+/**
+ * @param {string} key
+ * @param {string} version
+ * @param {number} seconds
+ * @returns {Request}
+ */
+const longPoll = (key, version, seconds) => ({
+  ...forKey("GET", key, {}, { consistency: "quorum", wait: duration(seconds) }),
+  headers: { "If-None-Match": `"${version}"` },
+});
 
 /** @param {PutOptions} options */
 const dependsOnEarlierWrites = ({ ttl, ifMatch, ifAbsent, ifExists, idempotencyKey }) =>
@@ -126,6 +138,20 @@ function write(method, key, options, defaultLevel) {
     blindMethod: method === "PATCH" || dependsOnEarlierWrites(options) ? undefined : method,
   });
 }
+
+/**
+ * Returns a put for a batch, without its consistency level.
+ * @param {string} key
+ * @param {string | Uint8Array} value
+ * @param {PutOptions} options
+ */
+const putOperation = (key, value, { ttl, contentType }) => ({
+  op: "put",
+  key: check.batchKey(key),
+  value_base64: toBase64(toBytes(check.argument("value", value))),
+  ttl: duration(ttl),
+  content_type: contentType,
+});
 
 /**
  * These methods are not enumerable, so an entry compares and prints as plain data.
@@ -186,7 +212,7 @@ function entryOfItem(item) {
   if ("value_base64" in item) value = fromBase64(item.value_base64);
   else if ("value" in item) value = toBytes(item.value);
 
-  return value && entry(item.key, value, item.version, item.content_type, item.expires_at_ms);
+  return value && entry(keyOf(item), value, item.version, item.content_type, item.expires_at_ms);
 }
 
 /**
@@ -331,6 +357,8 @@ module.exports = {
   isResult,
   jsonOf,
   levelOfWrite,
+  longPoll,
+  putOperation,
   read,
   sortable,
   target,

@@ -3,9 +3,10 @@
 
 const check = require("./check.js");
 const { ConditionFailed, StoreError, withOutcome } = require("./errors.js");
+const { keyOf } = require("./keys.js");
 const { Lease, elect } = require("./lock.js");
 const { batch, entries, pages, readMany } = require("./many.js");
-const { toBase64, toBytes } = require("./platform.js");
+const { toBytes } = require("./platform.js");
 const { Follower, listeners } = require("./redirects.js");
 const rest = require("./rest.js");
 const { withEnvironment } = require("./settings.js");
@@ -17,6 +18,9 @@ const { Watch, changeOf, mirror } = require("./watch.js");
  * @import { Change, Election, Entry, Level, Lock, Mirror, Optional, Options, PutOptions,
  *   ReadOptions, Receipts, Ttl, WriteOptions } from "./shapes.js"
  */
+
+// How many large values `getMany` reads at once.
+const LARGE_READS_MAX = 8;
 
 // The options that each kind of call accepts.
 const CLIENT_OPTIONS = [
@@ -68,7 +72,6 @@ function checkWatch(prefix, options, ...names) {
 /** A client for one cluster. All durations are in seconds. */
 class Store {
   #transport;
-  #consistency;
   /** The background tasks that `close` must stop. @type {Set<{close(): unknown}>} */
   #tasks = new Set();
 
@@ -82,7 +85,6 @@ class Store {
 
     this.#transport = new Transport(addresses, options);
     transports.set(this, this.#transport);
-    this.#consistency = options.consistency ?? "linearizable";
   }
 
   /**
@@ -103,7 +105,10 @@ class Store {
   async get(key, options = {}) {
     check.options(options, READ_OPTIONS);
 
-    const response = await this.#send(rest.read(key, options, this.#consistency), options);
+    const response = await this.#send(
+      rest.read(key, options, this.#transport.consistency),
+      options,
+    );
     return rest.entryOfResponse(key, response);
   }
 
@@ -114,7 +119,7 @@ class Store {
   async exists(key, options = {}) {
     // Use a conditional GET, because a failed HEAD has no body to explain the error.
     const request = {
-      ...rest.read(key, check.options(options, READ_OPTIONS), this.#consistency),
+      ...rest.read(key, check.options(options, READ_OPTIONS), this.#transport.consistency),
       headers: { "If-None-Match": "*" },
     };
     return (await this.#send(request, options)).status !== 404;
@@ -286,11 +291,12 @@ class Store {
    * @returns {Promise<Map<string, Entry>>}
    */
   async getMany(keys, options = {}) {
-    const { consistency = this.#consistency } = check.options(options, ["consistency"]);
+    const { consistency = this.#transport.consistency } = check.options(options, ["consistency"]);
     const validKeys = check.list("keys", keys).map(check.batchKey);
 
     const map = new Map();
-    for await (const { key, entry } of readMany(this.#transport, validKeys, consistency)) {
+    const states = readMany(this.#transport, validKeys, consistency, {}, LARGE_READS_MAX);
+    for await (const { key, entry } of states) {
       if (entry) map.set(key, entry);
     }
     return map;
@@ -306,23 +312,18 @@ class Store {
    */
   async putMany(values, options = {}) {
     check.options(options, ["ttl", "contentType", "consistency", "onReceipt"]);
-    const { ttl, contentType } = options;
-    const operations = check.pairs(values).map(([key, value]) => ({
-      op: "put",
-      key: check.batchKey(key),
-      value_base64: toBase64(toBytes(check.argument("value", value))),
-      ttl: rest.duration(ttl),
-      content_type: contentType,
-    }));
+    const operations = check
+      .pairs(values)
+      .map(([key, value]) => rest.putOperation(key, value, options));
 
     const receipts = await this.#writeMany(operations, options);
-    return new Map(receipts.map(({ key, version }) => [key, version]));
+    return new Map(receipts.map((receipt) => [keyOf(receipt), receipt.version]));
   }
 
   /**
-   * Yields the entries whose keys begin with the prefix and are UTF-8, in byte order. It starts
-   * after the full key `after`, which need not exist. A listing is not a snapshot. It reads at
-   * `quorum` whatever the client's level, unless you pass `consistency: "one"`.
+   * Yields the entries whose keys begin with the prefix, in byte order. It starts after the full
+   * key `after`, which need not exist. A listing is not a snapshot. It reads at `quorum`
+   * whatever the client's level, unless you pass `consistency: "one"`.
    * @param {string} prefix
    * @param {Level & Optional<{after: string, limit: number}>} options
    * @returns {AsyncGenerator<Entry>}
@@ -340,7 +341,7 @@ class Store {
   keys(prefix = "", options = {}) {
     const listing = pages(this.#transport, prefix, checkListing(prefix, options));
     return (async function* () {
-      for await (const items of listing) yield* items.map((item) => item.key);
+      for await (const items of listing) yield* items.map(keyOf);
     })();
   }
 
@@ -357,12 +358,9 @@ class Store {
 
     let count = 0;
     try {
-      for await (const items of pages(this.#transport, prefix, { includeBinaryKeys: true })) {
+      for await (const items of pages(this.#transport, prefix, {})) {
         await this.#writeMany(
-          items.map(({ key, key_base64 }) => ({
-            op: "delete",
-            ...(key_base64 ? { key_base64 } : { key }),
-          })),
+          items.map((item) => ({ op: "delete", key: keyOf(item) })),
           options,
         );
         count += items.length;
@@ -548,7 +546,10 @@ class Store {
    * @returns {Promise<import("./shapes.js").Receipt>}
    */
   async #write(method, key, options, needsThreeCopies = false) {
-    const response = await this.#send(rest.write(method, key, options, this.#consistency), options);
+    const response = await this.#send(
+      rest.write(method, key, options, this.#transport.consistency),
+      options,
+    );
     const json = rest.jsonOf(response);
     if (response.status >= 300)
       throw rest.errorOfProblem(response.status, json ?? {}, response.headers);
@@ -559,13 +560,13 @@ class Store {
   }
 
   /**
-   * @param {{op: string}[]} operations
+   * @param {{op: string, key: string}[]} operations
    * @param {PutOptions} options
    */
   async #writeMany(operations, options) {
     const withLevels = operations.map((operation) => ({
       ...operation,
-      ...rest.levelOfWrite(options, this.#consistency),
+      ...rest.levelOfWrite(options, this.#transport.consistency),
     }));
     const results = await batch(this.#transport, withLevels);
     for (const { receipt } of results) options.onReceipt?.(receipt);

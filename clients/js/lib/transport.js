@@ -3,12 +3,13 @@
 
 const { StoreError, closedError, setMessage, withOutcome } = require("./errors.js");
 const { Link } = require("./link.js");
-const { TIMED_OUT } = require("./platform.js");
+const { LONG_POLLS_MAX, TIMED_OUT } = require("./platform.js");
 const { writableClusters } = require("./redirects.js");
 const rest = require("./rest.js");
 const { Attempts } = require("./retries.js");
 const { Semaphore } = require("./semaphore.js");
 const { startTimer, clearTimeout, now, onAbort, backoff, sleep } = require("./time.js");
+const { ValueSizes } = require("./value-sizes.js");
 
 /** @import { Attempt } from "./link.js" */
 /** @import { Follower, Redirect } from "./redirects.js" */
@@ -39,6 +40,7 @@ const PERMITS_MAX = 64;
 const LARGE_BODY_BYTES = 16 * 1024;
 
 class Transport {
+  valueSizes = new ValueSizes();
   #ownLink;
   /** @type {{follower: Follower, token?: string} | undefined} */
   #testFollower;
@@ -50,6 +52,7 @@ class Transport {
   #firstAttemptPermits = new Semaphore(PERMITS_MAX);
   #retryPermits = new Semaphore(PERMITS_MAX);
   #succeededAt = 0;
+  #longPollCount = 0;
   /** @type {Map<string, number>} */
   #quietUntil = new Map();
 
@@ -61,6 +64,7 @@ class Transport {
     const {
       timeout = 30,
       attemptTimeout,
+      consistency = "linearizable",
       failFast = false,
       cancelOnClose = false,
       onWarning,
@@ -72,6 +76,7 @@ class Transport {
     const defaultAttemptTimeout = this.#ownLink.nodes.count > 1 ? Math.min(3, 0.4 * timeout) : 3;
     this.attemptTimeout = Math.min(attemptTimeout ?? defaultAttemptTimeout, timeout);
 
+    this.consistency = consistency;
     this.#failFast = failFast;
     this.cancelOnClose = cancelOnClose;
     this.#onWarning = onWarning ?? ((message) => console.warn(`a3-store: ${message}`));
@@ -223,6 +228,28 @@ class Transport {
       clearTimeout(timer);
       done.abort();
     }
+  }
+
+  /**
+   * Returns the status of a long poll, or undefined if it got no response or was not sent. A poll
+   * only saves time, so it is not retried, and its failure does not count against the node.
+   * @param {Request} request
+   * @param {number} node
+   * @param {number} limit The timeout in seconds.
+   * @param {AbortSignal} signal
+   */
+  async longPoll(request, node, limit, signal) {
+    const { link } = this;
+    if (this.#longPollCount >= LONG_POLLS_MAX || signal.aborted) return undefined;
+
+    this.#longPollCount++;
+    const outcome = await withTimeout(limit, signal, async (abort) => {
+      const incoming = await link.send(request, { link, node, limit, abort });
+      await incoming.bytes();
+      return incoming.statusCode;
+    });
+    this.#longPollCount--;
+    return "result" in outcome ? outcome.result : undefined;
   }
 
   /**

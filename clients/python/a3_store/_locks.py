@@ -12,11 +12,11 @@ from . import _requests as requests
 from ._clock import monotonic
 from ._errors import LockLost, StoreError, closed_error, log
 from ._io import Signal, block
+from ._lock_waiter import LockWaiter, Refusal
 from ._requests import Consistency, Duration, Request
 from ._responses import sortable
-from ._retries import backoff
 from ._routes import Routes
-from ._transport import Transport
+from ._transport import HEDGE_DELAY, Transport
 
 # The longest that `close()` waits for work to stop and its lock to be released, in seconds.
 CLOSE_TIMEOUT = 1.5
@@ -24,6 +24,8 @@ CLOSE_TIMEOUT = 1.5
 CLOCK_CHECK_INTERVAL = 0.25
 # How long a candidate waits before campaigning again, which gives others a chance to win.
 CAMPAIGN_DELAY = 1
+# A waiter's attempt is often slow because it queues behind its rivals, so copies would not help.
+WAITER_HEDGE_DELAY = 1
 
 # Every lease in this process, tracked from its first request until it is released.
 _leases: set["Lease"] = set()
@@ -144,13 +146,17 @@ class Lease:
         options = self.options
         timeout = self.transport.settings.timeout
         deadline = monotonic() + options.wait
-        attempt = 0
+        waiter = LockWaiter(self.transport, options.key, deadline, self.ended)
         failure: StoreError | None = None
 
         while True:
+            refusal = None
             try:
-                await self._write(
-                    min(timeout, max(deadline - monotonic(), 1)) if attempt else timeout
+                refusal = await self._write(
+                    min(timeout, max(deadline - monotonic(), 1)) if waiter.attempts else timeout,
+                    WAITER_HEDGE_DELAY
+                    if waiter.attempts and deadline - monotonic() > timeout
+                    else HEDGE_DELAY,
                 )
                 survives_outage = True
                 failure = None
@@ -174,8 +180,7 @@ class Lease:
 
             if monotonic() >= deadline:
                 raise TimeoutError(f"another client has the lock {options.key!r}") from failure
-            await self.io.wait(self.ended, timeout=backoff(attempt))
-            attempt += 1
+            await waiter.wait(refusal)
 
     def _start_holding(self) -> Lock:
         if self._survives_close:
@@ -215,7 +220,7 @@ class Lease:
             self.io.spawn(self._delete(), self.released).listen(self.released.set)
         await self.io.wait(self.released, timeout=timeout)
 
-    async def _write(self, timeout: float) -> None:
+    async def _write(self, timeout: float, hedge_delay: float = HEDGE_DELAY) -> Refusal | None:
         """Tries to acquire the lock, or renews it."""
         key = self.options.key
         ttl = self.options.ttl
@@ -230,7 +235,7 @@ class Lease:
         request, expiry = self._pending = self._pending or (request, Expiry.after(ttl))
 
         try:
-            response = await self.transport.send_hedged(request, self.ended, timeout)
+            response = await self.transport.send_hedged(request, self.ended, timeout, hedge_delay)
         except StoreError:
             if not (request.may_be_applied or self.ended.is_set):
                 self._pending = None
@@ -241,6 +246,9 @@ class Lease:
         )
         self._pending = None
         self.transport.warn_if_two_copies(response.json())
+
+        is_refused = response.status == 412 and response.version
+        return Refusal(response.version, request.answered_by or 0) if is_refused else None
 
     async def _renew(self) -> None:
         try:
