@@ -1,13 +1,17 @@
 //! Extra request handling for nodes that `a3 dev` started. These nodes log requests for keys,
-//! discard responses for `a3 dev drop`, and explain why a web page was blocked.
+//! discard responses for `a3 dev drop`, explain why a web page was blocked, and tell the consoles of
+//! other nodes which cluster they belong to.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use a3_types::ClusterId;
 use axum::extract::Request;
-use axum::http::header::{ETAG, ORIGIN, USER_AGENT};
-use axum::http::{Method, Uri};
+use axum::http::header::{
+    ACCESS_CONTROL_ALLOW_ORIGIN, ACCESS_CONTROL_EXPOSE_HEADERS, ETAG, ORIGIN, USER_AGENT,
+};
+use axum::http::{HeaderValue, Method, Uri};
 use axum::response::Response;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -18,6 +22,7 @@ use super::request::key::key_from_path;
 use super::server::accept::LostResponse;
 use super::server::audit::redact_token;
 use super::server::sites::{is_from_other_site, is_safe_method};
+use crate::rest::problem::A3_CLUSTER;
 
 /// Log lines with this target are echoed in the `a3 dev` terminal.
 pub(crate) const DEV_LOG_TARGET: &str = "a3::dev::advice";
@@ -68,6 +73,30 @@ impl KeyRequest {
     }
 }
 
+/// A request for `/livez` from a page on this machine. The console sends one before it moves to
+/// another node, because any server may be listening on that node's port.
+pub(super) struct ConsoleProbe {
+    origin: HeaderValue,
+}
+
+impl ConsoleProbe {
+    pub(super) fn from_request(request: &Request) -> Option<Self> {
+        let origin = request.headers().get(ORIGIN).filter(|_| request.uri().path() == "/livez")?;
+        let page = Uri::try_from(origin.as_bytes()).ok()?;
+        matches!(page.host()?, "localhost" | "127.0.0.1").then(|| Self { origin: origin.clone() })
+    }
+
+    /// Adds the cluster's ID to the response, and lets the page read it.
+    pub(super) fn answer(self, cluster: Option<ClusterId>, response: &mut Response) {
+        let headers = response.headers_mut();
+        headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, self.origin);
+        headers.append(ACCESS_CONTROL_EXPOSE_HEADERS, HeaderValue::from_static(A3_CLUSTER));
+        if let Some(id) = cluster.and_then(|id| HeaderValue::try_from(id.to_string()).ok()) {
+            headers.insert(A3_CLUSTER, id);
+        }
+    }
+}
+
 pub(super) struct DevClientHooks {
     panel: Arc<dyn DevPanel>,
     allowed_origins: Vec<String>,
@@ -91,6 +120,7 @@ impl DevClientHooks {
         let header = |name| request.headers().get(name).and_then(|value| value.to_str().ok());
         if let Some(origin) = header(ORIGIN)
             && is_from_other_site(request)
+            && ConsoleProbe::from_request(request).is_none()
             && !self.allowed_origins.iter().any(|listed| listed == origin)
         {
             self.warn_about_origin(origin);

@@ -59,7 +59,7 @@ use a3_ports::Entropy;
 use a3_ports::metrics::Metric;
 
 use crate::security::TokenSigner;
-use dev_clients::DevClientHooks;
+use dev_clients::{ConsoleProbe, DevClientHooks};
 use request::body::BodyBudget;
 use request::deadline::{A3_DEADLINE, A3_TIME};
 use request::shares::SharedLimit;
@@ -127,11 +127,15 @@ impl Handler for Service {
         let hint_request = kv::route::RouteHintRequest::from_request(&request);
         let has_deadline = request.headers().contains_key(&A3_DEADLINE);
         let dev = self.dev_clients.as_ref().and_then(|dev| Some((dev, dev.on_request(&request)?)));
+        let probe = self.dev_clients.as_ref().and_then(|_| ConsoleProbe::from_request(&request));
 
         let mut response = self.route(request).await;
 
         if let Some((dev, request)) = dev {
             dev.on_response(request, &mut response).await;
+        }
+        if let Some(probe) = probe {
+            probe.answer(self.api.node.cluster_id(), &mut response);
         }
         if let Some(hint_request) = &hint_request {
             hint_request.add_hint(&self.api.node, &mut response);
