@@ -28,8 +28,9 @@ use crate::Node;
 pub use schedule::BUFFERED_BYTES_MAX;
 use schedule::{FinishedLine, write_lines};
 
-/// The most keys that an import writes at once. Other clients' writes queue behind them.
-const WIDE_WINDOW_KEYS: usize = 256;
+/// The most keys that an import writes at once. Twice as many would save a tenth of the CPU time,
+/// but the writes of other clients queue behind them.
+const WIDE_WINDOW_KEYS: usize = 128;
 /// How long a line is retried while too few replicas are reachable.
 pub const LINE_TIMEOUT: Duration = Duration::from_secs(10);
 
