@@ -1,8 +1,9 @@
 // Decides when a client that waits for a lock tries again.
 //
 // A long poll reports a release at once, but to every waiter, and all except one then lose the
-// race. So a waiter pauses after a lost race, and polls less often the more holders it has seen.
-// Among many waiters, some pause is always about to end, and polls would only slow the nodes down.
+// race. The more of them take part, the longer that race lasts. So a loser stops polling for a
+// multiple of the time that its attempt took, and pauses between attempts instead. Only the last
+// race counts, because a longer memory would put old waiters at a disadvantage against new ones.
 //
 // Each pause ends with an attempt, even if the lock was not seen to be free. Otherwise, a waiter
 // could never win against a holder that takes the lock again right after releasing it.
@@ -18,11 +19,11 @@ const { now, backoff, sleep } = require("./time.js");
 const POLL_DURATION = 0.5;
 // The shortest long poll that a node accepts.
 const POLL_DURATION_MIN = 0.05;
-// The limit of a pause doubles with each change of the lock.
-const FIRST_PAUSE_MAX = 0.05;
+const SHORT_PAUSE_MAX = 0.05;
 const PAUSE_MAX = 0.5;
-// Up to this many changes of the lock, a waiter always polls.
-const POLLED_CHANGES = 3;
+// The cooldown after a lost race is random, and up to this many times as long as the attempt.
+const COOLDOWN_FACTOR = 120;
+const COOLDOWN_MAX = 5;
 
 class LockWaiter {
   #transport;
@@ -30,11 +31,10 @@ class LockWaiter {
   #deadline;
   #signal;
   #attempts = 0;
-  /** @type {string | undefined} */
-  #version;
-  /** How often the lock has changed since it last stayed the same for a whole poll. */
-  #changes = 0;
-  #wasFree = false;
+  /** How many more seconds to pause before the next poll. */
+  #cooldown = 0;
+  /** When the attempt after a change of the lock began. @type {number | undefined} */
+  #raceStartedAt;
 
   /**
    * @param {Transport} transport
@@ -55,16 +55,12 @@ class LockWaiter {
    */
   async wait(response) {
     const attempt = this.#attempts++;
-    const hasLostRace = this.#wasFree;
-    this.#wasFree = false;
+    if (this.#raceStartedAt) this.#cooldown = cooldownAfter(now() - this.#raceStartedAt);
+    this.#raceStartedAt = undefined;
 
     const version = response?.status === 412 && response.headers["a3-version"];
     if (!version) return backoff(attempt, this.#signal, this.#remaining);
-
-    if (this.#version && version !== this.#version) this.#changes++;
-    this.#version = version;
-    if (hasLostRace || Math.random() * this.#changes ** 2 > POLLED_CHANGES ** 2)
-      return this.#pause();
+    if (this.#cooldown > 0) return this.#coolDown();
 
     const seconds = Math.max(Math.min(POLL_DURATION, this.#remaining), POLL_DURATION_MIN);
     const request = rest.longPoll(this.#key, version, seconds);
@@ -74,21 +70,31 @@ class LockWaiter {
       2 * seconds,
       this.#signal,
     );
-    if (status === 304) this.#changes = 0;
 
-    if (status === 404) this.#wasFree = true;
-    else if (status === 200 || status === 304) await this.#pause();
-    else await backoff(attempt, this.#signal, this.#remaining);
+    if (status === 200 || status === 304) await this.#sleep(Math.random() * SHORT_PAUSE_MAX);
+    else if (status !== 404) await backoff(attempt, this.#signal, this.#remaining);
+
+    if (status === 200 || status === 404) this.#raceStartedAt = now();
   }
 
   get #remaining() {
     return this.#deadline - now();
   }
 
-  #pause() {
-    const seconds = Math.random() * Math.min(FIRST_PAUSE_MAX * 2 ** this.#changes, PAUSE_MAX);
+  #coolDown() {
+    const seconds = Math.min(Math.random() * PAUSE_MAX, this.#cooldown);
+    this.#cooldown -= seconds;
+    return this.#sleep(seconds);
+  }
+
+  /** @param {number} seconds */
+  #sleep(seconds) {
     return sleep(Math.min(seconds, this.#remaining), this.#signal);
   }
 }
+
+/** @param {number} raceDuration */
+const cooldownAfter = (raceDuration) =>
+  Math.random() * Math.min(COOLDOWN_FACTOR * raceDuration, COOLDOWN_MAX);
 
 module.exports = { LockWaiter };

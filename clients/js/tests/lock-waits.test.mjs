@@ -2,6 +2,7 @@
 
 import assert from "node:assert/strict";
 import test from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
 import { connect } from "a3-store";
 import { serve } from "./helpers.mjs";
 
@@ -25,7 +26,7 @@ test("a waiter polls the holder's version", async (t) => {
 });
 
 test("a waiter that has lost a race tries again before it polls", async (t) => {
-  assert.deepEqual(await acquire(t, [412, 404, 412, 412, 404, 201]), ["PUT", 'poll "1-1-1"', "PUT", "PUT", 'poll "1-1-4"', "PUT"]);
+  assert.deepEqual(await acquire(t, [412, 404, 412, 201]), ["PUT", 'poll "1-1-1"', "PUT", "PUT"]);
 });
 
 for (const status of [200, 304, 403, 503, null]) {
@@ -34,16 +35,34 @@ for (const status of [200, 304, 403, 503, null]) {
   });
 }
 
-test("a waiter polls less often while the lock keeps changing hands", async (t) => {
+/** Returns the attempts after which a waiter polls. The lock has a new holder at each attempt. */
+async function pollsOf(t, attemptsMax, pollStatus, attemptMs = 0) {
   let attempts = 0;
-  let polls = 0;
-  const address = await serve(t, (request, response) => {
-    if (request.method === "GET") polls++;
-    else attempts++;
-    response.writeHead(request.method === "PUT" && attempts <= 20 ? 412 : 200, { "A3-Version": `1-1-${attempts}` }).end();
+  const polls = [];
+  const address = await serve(t, async (request, response) => {
+    if (request.method === "GET") {
+      polls.push(attempts);
+      return response.writeHead(pollStatus).end();
+    }
+    await sleep(attemptMs);
+    response.writeHead(++attempts < attemptsMax ? 412 : 200, { "A3-Version": `1-1-${attempts}` }).end();
   });
 
   await connect(address, { timeout: 30 }).lock("report", () => {});
+  return polls;
+}
 
-  assert.ok(polls >= 4 && polls < 18, `${polls} polls`);
+test("a waiter that has seen many holders still polls", async (t) => {
+  // However slow the machine is, a cooldown then lasts for at most eleven short pauses.
+  t.mock.method(Math, "random", () => 0.01);
+
+  const polls = await pollsOf(t, 100, 404);
+
+  assert.ok(polls.at(-1) > 80, `polls after the attempts ${polls}`);
+});
+
+test("a waiter stops polling after it has lost a slow race", async (t) => {
+  t.mock.method(Math, "random", () => 0.1);
+
+  assert.deepEqual(await pollsOf(t, 8, 404, 50), [1]);
 });

@@ -1,8 +1,9 @@
 """Decides when a client that waits for a lock tries again.
 
 A long poll reports a release at once, but to every waiter, and all except one then lose the race.
-So a waiter pauses after a lost race, and polls less often the more holders it has seen. Among many
-waiters, some pause is always about to end, and polls would only slow the nodes down.
+The more of them take part, the longer that race lasts. So a loser stops polling for a multiple of
+the time that its attempt took, and pauses between attempts instead. Only the last race counts,
+because a longer memory would put old waiters at a disadvantage against new ones.
 
 Each pause ends with an attempt, even if the lock was not seen to be free. Otherwise, a waiter could
 never win against a holder that takes the lock again right after releasing it.
@@ -21,11 +22,11 @@ from ._transport import Transport
 POLL_DURATION = 0.5
 # The shortest long poll that a node accepts.
 POLL_DURATION_MIN = 0.05
-# The limit of a pause doubles with each change of the lock.
-FIRST_PAUSE_MAX = 0.05
+SHORT_PAUSE_MAX = 0.05
 PAUSE_MAX = 0.5
-# Up to this many changes of the lock, a waiter always polls.
-POLLED_CHANGES = 3
+# The cooldown after a lost race is random, and up to this many times as long as the attempt.
+COOLDOWN_FACTOR = 120
+COOLDOWN_MAX = 5
 
 
 class Refusal(NamedTuple):
@@ -43,46 +44,47 @@ class LockWaiter:
         self._stop = stop
 
         self.attempts = 0
-        self._version = ""
-        self._changes = 0
-        """How often the lock has changed since it last stayed the same for a whole poll."""
-        self._was_free = False
+        self._cooldown = 0.0
+        """How many more seconds to pause before the next poll."""
+        self._race_started_at: float | None = None
+        """When the attempt after a change of the lock began."""
 
     async def wait(self, refusal: Refusal | None) -> None:
         """Returns when the next attempt is due. `refusal` is None if the last one failed."""
         delay = backoff(self.attempts)
         self.attempts += 1
-        has_lost_race = self._was_free
-        self._was_free = False
+        if self._race_started_at is not None:
+            self._cooldown = _cooldown_after(monotonic() - self._race_started_at)
+        self._race_started_at = None
+
         if not refusal:
             return await self._sleep(delay)
-
-        if self._version and refusal.version != self._version:
-            self._changes += 1
-        self._version = refusal.version
-        if has_lost_race or random.random() * self._changes**2 > POLLED_CHANGES**2:
-            return await self._pause()
+        if self._cooldown > 0:
+            return await self._cool_down()
 
         status = await self._poll(refusal)
-        if status == 304:
-            self._changes = 0
-
-        if status == 404:
-            self._was_free = True
-        elif status in (200, 304):
-            await self._pause()
-        else:
+        if status in (200, 304):
+            await self._sleep(random.uniform(0, SHORT_PAUSE_MAX))
+        elif status != 404:
             await self._sleep(delay)
+
+        if status in (200, 404):
+            self._race_started_at = monotonic()
 
     async def _poll(self, refusal: Refusal) -> int | None:
         seconds = max(min(POLL_DURATION, self._deadline - monotonic()), POLL_DURATION_MIN)
         request = requests.long_poll(self._key, refusal.version, seconds)
         return await self._transport.long_poll(request, refusal.node, 2 * seconds, self._stop)
 
-    async def _pause(self) -> None:
-        limit = min(FIRST_PAUSE_MAX * 2 ** min(self._changes, 10), PAUSE_MAX)
-        await self._sleep(random.uniform(0, limit))
+    async def _cool_down(self) -> None:
+        seconds = min(random.uniform(0, PAUSE_MAX), self._cooldown)
+        self._cooldown -= seconds
+        await self._sleep(seconds)
 
     async def _sleep(self, seconds: float) -> None:
         timeout = min(seconds, self._deadline - monotonic())
         await self._transport.io.wait(self._stop, timeout=timeout)
+
+
+def _cooldown_after(race_duration: float) -> float:
+    return random.uniform(0, min(COOLDOWN_FACTOR * race_duration, COOLDOWN_MAX))
