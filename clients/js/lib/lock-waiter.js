@@ -24,6 +24,8 @@ const PAUSE_MAX = 0.5;
 // The cooldown after a lost race is random, and up to this many times as long as the attempt.
 const COOLDOWN_FACTOR = 120;
 const COOLDOWN_MAX = 5;
+// A node limits its long polls, and applications need them more than a waiter does.
+const OVERLOAD_COOLDOWN = 5;
 
 class LockWaiter {
   #transport;
@@ -74,6 +76,7 @@ class LockWaiter {
     if (status === 200 || status === 304) await this.#sleep(Math.random() * SHORT_PAUSE_MAX);
     else if (status !== 404) await backoff(attempt, this.#signal, this.#remaining);
 
+    if (status === 503) this.#cooldown = OVERLOAD_COOLDOWN;
     if (status === 200 || status === 404) this.#raceStartedAt = now();
   }
 

@@ -66,3 +66,7 @@ test("a waiter stops polling after it has lost a slow race", async (t) => {
 
   assert.deepEqual(await pollsOf(t, 8, 404, 50), [1]);
 });
+
+test("a waiter stops polling after a node has refused a poll", async (t) => {
+  assert.deepEqual(await pollsOf(t, 6, 503), [1]);
+});

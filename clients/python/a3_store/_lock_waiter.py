@@ -27,6 +27,8 @@ PAUSE_MAX = 0.5
 # The cooldown after a lost race is random, and up to this many times as long as the attempt.
 COOLDOWN_FACTOR = 120
 COOLDOWN_MAX = 5
+# A node limits its long polls, and applications need them more than a waiter does.
+OVERLOAD_COOLDOWN = 5
 
 
 class Refusal(NamedTuple):
@@ -68,6 +70,8 @@ class LockWaiter:
         elif status != 404:
             await self._sleep(delay)
 
+        if status == 503:
+            self._cooldown = OVERLOAD_COOLDOWN
         if status in (200, 404):
             self._race_started_at = monotonic()
 

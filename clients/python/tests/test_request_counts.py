@@ -4,6 +4,7 @@ import os
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
+from unittest import mock
 
 import pytest
 from both import until
@@ -11,6 +12,7 @@ from both import until
 from a3_store import Store
 from a3_store._aiohttp import AsyncIo
 from a3_store._requests import Request
+from a3_store._transport import Transport
 from a3_store._urllib3 import BlockingIo
 
 
@@ -63,3 +65,14 @@ def test_lock_waiter_polls_until_the_release(store: Store, key: str, sent: list[
             store.delete(key, if_match=version)
 
         assert waiter.result()
+
+
+def test_lock_waiter_stops_polling_after_a_503(store: Store, key: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    long_poll = mock.AsyncMock(return_value=503)
+    monkeypatch.setattr(Transport, "long_poll", long_poll)
+    store.put(key, "another holder", if_absent=True)
+
+    with pytest.raises(TimeoutError), store.lock(key, wait=3):
+        pass
+
+    assert long_poll.call_count <= 1
