@@ -7,7 +7,7 @@
 
 const check = require("./check.js");
 const { ConditionFailed, isTransient } = require("./errors.js");
-const { batch } = require("./many.js");
+const { batch, didNotFit } = require("./many.js");
 const rest = require("./rest.js");
 const { transports } = require("./transport.js");
 
@@ -57,6 +57,7 @@ class Queue {
 
     /** @type {(index: number, result: any) => void} */
     const onResult = (index, result) => {
+      if (didNotFit(result)) return;
       unfinished.delete(calls[index]);
       calls[index].resolve(calls[index].decode(result));
     };
@@ -73,7 +74,7 @@ class Queue {
       }
     }
 
-    // A permanent error may concern just one key, so each remaining call gets its own result.
+    // A permanent error may concern just one key, and a read may not have fitted into the response.
     for (const call of unfinished) call.alone().then(call.resolve, call.reject);
   }
 }
@@ -108,7 +109,7 @@ class GatheredCalls {
     return this.#reads.add({
       alone: () => this.#store.exists(key),
       operation: ({ consistency }) => operation("get", key, { consistency, if_none_match: "*" }),
-      decode: ({ status }) => status !== 404,
+      decode: ({ status }) => status === 200 || status === 304,
     });
   }
 

@@ -320,4 +320,4 @@ async function* entries(transport, prefix, { after, limit, consistency = "quorum
   }
 }
 
-module.exports = { batch, entries, pages, readMany };
+module.exports = { batch, didNotFit, entries, pages, readMany };

@@ -2,6 +2,7 @@
 
 import assert from "node:assert/strict";
 import { request as forward } from "node:http";
+import { json } from "node:stream/consumers";
 import test from "node:test";
 import { connect } from "a3-store";
 import { SessionStore } from "a3-store/express-session";
@@ -24,6 +25,20 @@ async function observed(t) {
     request.pipe(forward(new URL(request.url, NODE), options, onAnswer).on("error", () => response.destroy()));
   });
   return { store: connect(address, { timeout: 30, onWarning() {} }), methods };
+}
+
+const failure = (status, code) => ({ status, problem: { code, detail: "a test" } });
+
+/** Returns a client of a fake node with two addresses, and its requests. Outside a batch, no key exists. */
+async function faked(t, resultOf) {
+  const requests = [];
+  async function handle(request, response) {
+    const { ops } = request.url.startsWith("/batch") ? await json(request) : {};
+    requests.push({ method: request.method, url: request.url, ops });
+    const body = ops ? { results: ops.map((op) => resultOf(op, requests.length)) } : { code: "no-such-key" };
+    response.writeHead(ops ? 200 : 404, { "Content-Type": ops ? "application/json" : "application/problem+json" }).end(JSON.stringify(body));
+  }
+  return { store: connect([await serve(t, handle), await serve(t, handle)], { timeout: 30, onWarning() {} }), requests };
 }
 
 const cacheOf = (store, namespace) => new Keyv({ store: new KeyvStore({ store }), namespace, throwOnErrors: true });
@@ -86,4 +101,10 @@ test("a touch writes only if it moves the expiry time by a hundredth of the life
     await sessions.touch("id", lasting(minutes));
     assert.equal(methods.filter((method) => method === "PATCH").length, touches, `at ${minutes} minutes`);
   }
+});
+
+test("hasMany asks again for a key that did not fit into the response", async (t) => {
+  const { store } = await faked(t, ({ key }) => (key.endsWith("absent") ? failure(413, "batch-answer-full") : { status: 304 }));
+
+  assert.deepEqual(await new KeyvStore({ store }).hasMany(["large", "absent"]), [true, false]);
 });
