@@ -47,7 +47,8 @@ async function batch(transport, operations, sendOptions, onResult) {
   const isWrite = operations[0]?.op !== "get";
 
   // Give the node a shorter timeout, so that partial results arrive before we give up.
-  const nodeTimeout = (Math.min(transport.attemptTimeout, transport.timeout / 2, 60) * 2) / 3;
+  const timeout = sendOptions?.timeout ?? transport.timeout;
+  const nodeTimeout = (Math.min(transport.attemptTimeout, timeout / 2, 60) * 2) / 3;
   const path = rest.target("/batch", { timeout: rest.duration(Math.max(nodeTimeout, 0.05)) });
 
   /** @type {any[]} */

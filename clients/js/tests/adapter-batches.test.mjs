@@ -108,3 +108,12 @@ test("hasMany asks again for a key that did not fit into the response", async (t
 
   assert.deepEqual(await new KeyvStore({ store }).hasMany(["large", "absent"]), [true, false]);
 });
+
+test("a batch of conditional deletes gives the node less time than its attempt has", async (t) => {
+  const { store, requests } = await faked(t, () => ({ status: 200 }));
+  const adapter = new KeyvStore({ store });
+
+  await Promise.all([adapter.delete("a"), adapter.delete("b")]);
+
+  assert.match(requests.find(({ ops }) => ops[0].if_match).url, /timeout=(1s|1000ms)$/);
+});
