@@ -62,10 +62,16 @@ class Queue {
       calls[index].resolve(calls[index].decode(result));
     };
 
+    /** @type {(index: number, error: unknown) => void} */
+    const onError = (index, error) => {
+      unfinished.delete(calls[index]);
+      calls[index].reject(error);
+    };
+
     try {
       if (calls.length > 1) {
         const operations = calls.map((call) => call.operation(transport));
-        await batch(transport, operations, this.#sendOptions, onResult);
+        await batch(transport, operations, this.#sendOptions, { onResult, onError });
       }
     } catch (error) {
       if (isTransient(error) || Object(error).code === "closed") {
@@ -74,7 +80,8 @@ class Queue {
       }
     }
 
-    // A permanent error may concern just one key, and a read may not have fitted into the response.
+    // One key may have made the whole batch invalid, or a read did not fit into the response. None
+    // of these calls has been applied, so they can take new idempotency keys.
     for (const call of unfinished) call.alone().then(call.resolve, call.reject);
   }
 }

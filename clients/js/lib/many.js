@@ -10,6 +10,12 @@ const { folderOf } = require("./value-sizes.js");
 /** @import { Consistency, Entry } from "./shapes.js" */
 /** @import { SendOptions, Transport } from "./transport.js" */
 /** @typedef {{after?: string, limit?: number, consistency?: Consistency}} ListOptions */
+/**
+ * @typedef {object} Listener
+ * @property {(index: number, result: any) => void} onResult
+ * @property {(index: number, error: StoreError) => void} onError Called for an operation that has
+ *   failed permanently, or that may have been applied when the whole batch fails.
+ */
 
 const KEYS_MAX = 1000;
 // A node accepts batches of 16 MiB, but a smaller one can finish within a single attempt.
@@ -30,17 +36,20 @@ const isDone = (result) =>
   result.status === 412 ||
   didNotFit(result);
 
+/** @param {any} result */
+const errorOf = ({ status, problem }) => rest.errorOfProblem(status, problem);
+
 /**
  * Returns each operation's result. Failed operations are retried, and the timeout restarts whenever
  * an operation succeeds.
  * @param {Transport} transport
  * @param {{op: string, key: string}[]} operations
  * @param {SendOptions} [sendOptions]
- * @param {(index: number, result: any) => void} [onResult] Called for each operation that has
- *   finished, even if others fail.
+ * @param {Listener} [listener] With a listener, an operation's permanent error does not stop the
+ *   others.
  * @returns {Promise<any[]>}
  */
-async function batch(transport, operations, sendOptions, onResult) {
+async function batch(transport, operations, sendOptions, listener) {
   const encoded = operations.map(({ key, ...fields }) =>
     JSON.stringify({ ...fields, ...keyField(key) }),
   );
@@ -55,6 +64,8 @@ async function batch(transport, operations, sendOptions, onResult) {
   const results = [];
   // The indexes of the unfinished operations. The request contains the first `batchSize`.
   const pending = [...encoded.keys()];
+  /** The indexes of the writes that have had an attempt with an unknown outcome. */
+  const uncertain = new Set();
   let batchSize = 0;
   let batchSizeMax = KEYS_MAX;
   /** @type {rest.Request} */
@@ -64,6 +75,9 @@ async function batch(transport, operations, sendOptions, onResult) {
     headers: { "Content-Type": "application/json" },
     inspect,
   };
+
+  /** @param {any} result */
+  const isFinal = (result) => isDone(result) || Boolean(listener && !errorOf(result).isTransient);
 
   function fill() {
     let length = encoded[pending[0]].length;
@@ -81,19 +95,29 @@ async function batch(transport, operations, sendOptions, onResult) {
   function inspect(response) {
     const replies = /** @type {any[]} */ (rest.jsonOf(response).results);
     replies.forEach((reply, index) => (results[pending[index]] = reply));
-    if (replies.some(isDone)) return;
+    if (replies.some(isFinal)) return;
 
-    const errors = replies.map(({ status, problem }) => rest.errorOfProblem(status, problem));
+    const errors = replies.map(errorOf);
     throw Object.assign(errors.find((error) => !error.isTransient) ?? errors[0], {
       mayBeApplied: errors.some((error) => error.mayBeApplied),
     });
   }
 
   /**
+   * @param {number[]} indexes
+   * @param {StoreError} error
+   */
+  function recordFailure(indexes, error) {
+    if (isWrite && error.mayBeApplied) for (const index of indexes) uncertain.add(index);
+  }
+
+  /**
    * A busy cluster or a slow link may still finish a smaller batch.
    * @param {number} elapsed
+   * @param {StoreError} error
    */
-  function onRetry(elapsed) {
+  function onRetry(elapsed, error) {
+    recordFailure(pending.slice(0, batchSize), error);
     if (elapsed > nodeTimeout / 2) batchSizeMax = Math.ceil(batchSize / 4);
     fill();
   }
@@ -105,14 +129,25 @@ async function batch(transport, operations, sendOptions, onResult) {
 
       const unfinished = [];
       for (const index of pending.splice(0, batchSize)) {
-        if (isDone(results[index])) onResult?.(index, results[index]);
-        else unfinished.push(index);
+        const result = results[index];
+        if (isDone(result)) {
+          listener?.onResult(index, result);
+        } else if (isFinal(result)) {
+          listener?.onError(index, withOutcome(errorOf(result), uncertain.has(index)));
+        } else {
+          recordFailure([index], errorOf(result));
+          unfinished.push(index);
+        }
       }
       pending.unshift(...unfinished);
       batchSizeMax = Math.min(2 * batchSizeMax, KEYS_MAX);
     }
   } catch (error) {
-    if (error instanceof StoreError) throw withOutcome(error, isWrite && results.some(isDone));
+    if (!(error instanceof StoreError)) throw error;
+
+    const uncertainIndexes = pending.filter((index) => uncertain.has(index));
+    withOutcome(error, uncertainIndexes.length > 0 || (isWrite && results.some(isDone)));
+    for (const index of uncertainIndexes) listener?.onError(index, error);
     throw error;
   }
   return results;

@@ -21,8 +21,8 @@ const { ValueSizes } = require("./value-sizes.js");
  * @property {AbortSignal} [signal]
  * @property {number} [firstNode] The node to try first.
  * @property {(response: Response) => void} [onResponse] Called for every response, even errors.
- * @property {(seconds: number) => void} [onRetry] Called with the duration of a failed attempt. It
- *   may modify the request.
+ * @property {(seconds: number, error: StoreError) => void} [onRetry] Called with the duration and
+ *   the error of a failed attempt. It may modify the request.
  */
 
 // Nodes send an event every 3 to 4 s.
@@ -377,7 +377,7 @@ class Transport {
           // Retrying after `close()` would keep the process from exiting.
           if (isClosed()) break;
           this.#warnOfRetry(error, timeout);
-          onRetry?.(elapsed);
+          onRetry?.(elapsed, error);
         } finally {
           if (isCall) permits.release();
         }

@@ -117,3 +117,27 @@ test("a batch of conditional deletes gives the node less time than its attempt h
 
   assert.match(requests.find(({ ops }) => ops[0].if_match).url, /timeout=(1s|1000ms)$/);
 });
+
+test("a write with an unknown outcome keeps its idempotency key when another write is refused", async (t) => {
+  const { store, requests } = await faked(t, ({ key }, requestCount) => {
+    if (key.endsWith("refused")) return failure(403, "forbidden");
+    return requestCount === 1 ? failure(504, "timeout") : { status: 200 };
+  });
+  const adapter = new KeyvStore({ store });
+
+  const [refused, slow] = await Promise.allSettled([adapter.set("refused", "1"), adapter.set("slow", "2")]);
+
+  assert.deepEqual(requests.slice(1).map(({ ops }) => ops), [[requests[0].ops[1]]]);
+  assert.equal(slow.value, true);
+  assert.deepEqual([refused.reason.status, refused.reason.mayBeApplied], [403, false]);
+});
+
+test("a write that is refused after an unknown outcome may have been applied", async (t) => {
+  const { store, requests } = await faked(t, (_, requestCount) => (requestCount === 1 ? failure(504, "timeout") : failure(403, "forbidden")));
+  const adapter = new KeyvStore({ store });
+
+  const results = await Promise.allSettled([adapter.set("a", "1"), adapter.set("b", "2")]);
+
+  assert.equal(requests.length, 2);
+  assert.deepEqual(results.map(({ reason }) => reason.mayBeApplied), [true, true]);
+});
