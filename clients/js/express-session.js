@@ -12,6 +12,7 @@ const { isTransient } = require("./lib/errors.js");
 const { GatheredCalls } = require("./lib/gather.js");
 const { connect } = require("./lib/store.js");
 const { now } = require("./lib/time.js");
+const { transports } = require("./lib/transport.js");
 
 /** @import { SessionData } from "express-session" */
 /** @template T @typedef {(error: any, result?: T) => void} Callback */
@@ -23,9 +24,6 @@ const TOUCH_TIMEOUT = 0.8;
 const TOUCH_COOLDOWN = 30;
 // A touch is a round of Paxos, so it must move the expiry time by this part of the TTL.
 const TOUCH_CHANGE_MIN = 0.01;
-
-/** @param {import("./index.js").Entry} entry */
-const remainingTtl = ({ expiresAt }) => (Number(expiresAt ?? Infinity) - Date.now()) / 1000;
 
 /**
  * Reports to the callback if there is one, and otherwise through the promise.
@@ -110,7 +108,7 @@ class SessionStore extends session.Store {
       const key = this.#key(id);
       const ttl = this.#ttlOf(data);
       let entry = await this.#store.get(key);
-      if (!entry || Math.abs(ttl - remainingTtl(entry)) < ttl * TOUCH_CHANGE_MIN) return;
+      if (!entry || Math.abs(ttl - this.#remainingTtl(entry)) < ttl * TOUCH_CHANGE_MIN) return;
 
       if (now() >= this.#skipTouchUntil) {
         try {
@@ -124,7 +122,7 @@ class SessionStore extends session.Store {
 
       // A touch needs a majority of the replicas, so fall back to a plain write. That could
       // overwrite a concurrent request's save, so wait until 10% of the TTL has passed.
-      if (entry && remainingTtl(entry) < ttl * 0.9) await this.#save(id, entry.value, ttl);
+      if (entry && this.#remainingTtl(entry) < ttl * 0.9) await this.#save(id, entry.value, ttl);
     });
   }
 
@@ -174,6 +172,15 @@ class SessionStore extends session.Store {
   /** @param {string} id */
   #logoutMarkerKey(id) {
     return `${this.#key(id)}/ended`;
+  }
+
+  /**
+   * Expiry times follow the cluster's clock, which is only unknown if the client is wrapped.
+   * @param {import("./index.js").Entry} entry
+   */
+  #remainingTtl({ expiresAt }) {
+    const time = transports.get(this.#store)?.link.clock.time ?? Date.now() / 1000;
+    return Number(expiresAt ?? Infinity) / 1000 - time;
   }
 
   /** @param {SessionData} data */

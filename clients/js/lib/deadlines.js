@@ -16,6 +16,11 @@ const DEADLINE_MARGIN = 0.25;
 class ClusterClock {
   #offset = Math.max(Date.now(), 0) / 1000 - now();
 
+  /** Seconds since 1970. */
+  get time() {
+    return now() + this.#offset;
+  }
+
   /** @param {Record<string, string | undefined>} headers */
   learn(headers) {
     const time = Number(headers["a3-time"]);
@@ -29,7 +34,7 @@ class ClusterClock {
    * @param {boolean} isCorrected
    */
   deadlineHeaders(seconds, isCorrected) {
-    const time = now() + this.#offset;
+    const { time } = this;
     const notBefore = isCorrected ? 0 : Math.max(time - DEADLINE_MARGIN, 0);
     return {
       "A3-Not-Before": String(Math.floor(1000 * notBefore)),

@@ -141,3 +141,15 @@ test("a write that is refused after an unknown outcome may have been applied", a
   assert.equal(requests.length, 2);
   assert.deepEqual(results.map(({ reason }) => reason.mayBeApplied), [true, true]);
 });
+
+test("a touch is not skipped because the application's clock is behind", async (t) => {
+  const { store, methods } = await observed(t);
+  const sessions = new SessionStore({ store, prefix: "skew/", ttl: 3600 });
+  await sessions.set("id", lasting(10));
+
+  const { now } = Date;
+  t.mock.method(Date, "now", () => now() - 50 * 60_000);
+  await sessions.touch("id", {});
+
+  assert.ok(methods.includes("PATCH"));
+});
