@@ -99,6 +99,9 @@ class HeldWrites:
             if not is_delete:
                 self._deletes_held_until = _with_hold(self._deletes_held_until, keys, deadline)
 
+    def held_keys(self, prefix: str) -> list[str]:
+        return [key for key in self._held_until if key.startswith(prefix)]
+
     def enter(self, keys: Sequence[str], blind_method: str | None) -> Ticket | None:
         """Returns a ticket if the write has to wait. The caller must pass it to `leave`."""
         if not (self._held_until or self._queues):

@@ -296,9 +296,13 @@ class Cache(BaseCache):
         self._write(lambda calls, level: calls._delete_many(names, level))
 
     def clear(self) -> None:
-        # A plain delete may be applied twice, but only to a key that was written during the call,
-        # and such a key may be deleted anyway. So Paxos would add nothing but time.
+        # A plain delete may be applied twice, but a key that is written during the call may be
+        # deleted anyway. So instead of using Paxos, the call outlasts its abandoned attempts.
         self._store.delete_prefix(self._prefix, consistency="quorum")
+
+        transport = self._store._transport
+        held_writes = transport.routes.held_writes
+        run_sync(held_writes.wait_for_release(held_writes.held_keys(self._prefix), transport.io))
 
     # Django's defaults use separate reads and writes, so `aincr` would lose increments.
     async def aincr(self, key: Any, delta: int = 1, version: int | None = None) -> int:

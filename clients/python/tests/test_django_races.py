@@ -10,6 +10,10 @@ from unittest import mock
 import pytest
 
 from a3_store import Store
+from a3_store._requests import Request
+from a3_store._responses import Response
+from a3_store._settings import Address
+from a3_store._urllib3 import BlockingIo
 from a3_store.django import DATABASE_SESSION_PREFIX, DAY, SESSION_PREFIX, Cache
 from a3_store.testing import Cluster
 
@@ -158,3 +162,23 @@ def test_logout_works_on_a_full_disk() -> None:
         cache.delete(SESSION_PREFIX)
 
         assert cache.get(SESSION_PREFIX) is None
+
+
+def test_clear_outlasts_its_abandoned_attempt(key: str) -> None:
+    send = BlockingIo.send
+    deadlines: list[float] = []
+
+    async def lose_first_batch(io: BlockingIo, address: Address, request: Request, timeout: float) -> Response:
+        if request.target.startswith("/batch") and not deadlines:
+            deadlines.append(time.monotonic() + timeout)
+            cluster.drop(1)
+        return await send(io, address, request, timeout)
+
+    with Cluster(nodes=1) as cluster:
+        cache = cache_of(cluster, key)
+        cache.set("page", 1)
+
+        with mock.patch.object(BlockingIo, "send", lose_first_batch):
+            cache.clear()
+
+        assert time.monotonic() > deadlines[0]
