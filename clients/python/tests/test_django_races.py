@@ -171,11 +171,11 @@ def test_clear_outlasts_its_abandoned_attempt(key: str) -> None:
     async def lose_first_batch(io: BlockingIo, address: Address, request: Request, timeout: float) -> Response:
         if request.target.startswith("/batch") and not deadlines:
             deadlines.append(time.monotonic() + timeout)
-            cluster.drop(1)
+            node.drop(1)
         return await send(io, address, request, timeout)
 
-    with Cluster(nodes=1) as cluster:
-        cache = cache_of(cluster, key)
+    with Cluster(nodes=1) as node:
+        cache = cache_of(node, key)
         cache.set("page", 1)
 
         with mock.patch.object(BlockingIo, "send", lose_first_batch):
