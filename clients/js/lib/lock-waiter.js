@@ -22,8 +22,8 @@ const POLL_DURATION_MIN = 0.05;
 const SHORT_PAUSE_MAX = 0.05;
 const PAUSE_MAX = 0.5;
 // The cooldown after a lost race is random, and up to this many times as long as the attempt.
-const COOLDOWN_FACTOR = 120;
-const COOLDOWN_MAX = 5;
+const COOLDOWN_FACTOR = 400;
+const COOLDOWN_MAX = 20;
 // A node limits its long polls, and applications need them more than a waiter does.
 const OVERLOAD_COOLDOWN = 5;
 

@@ -53,10 +53,10 @@ async function pollsOf(t, attemptsMax, pollStatus, attemptMs = 0) {
 }
 
 test("a waiter that has seen many holders still polls", async (t) => {
-  // However slow the machine is, a cooldown then lasts for at most eleven short pauses.
+  // However slow the machine is, a cooldown then lasts for at most about forty short pauses.
   t.mock.method(Math, "random", () => 0.01);
 
-  const polls = await pollsOf(t, 100, 404);
+  const polls = await pollsOf(t, 130, 404);
 
   assert.ok(polls.at(-1) > 80, `polls after the attempts ${polls}`);
 });

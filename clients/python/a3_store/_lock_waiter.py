@@ -25,8 +25,8 @@ POLL_DURATION_MIN = 0.05
 SHORT_PAUSE_MAX = 0.05
 PAUSE_MAX = 0.5
 # The cooldown after a lost race is random, and up to this many times as long as the attempt.
-COOLDOWN_FACTOR = 120
-COOLDOWN_MAX = 5
+COOLDOWN_FACTOR = 400
+COOLDOWN_MAX = 20
 # A node limits its long polls, and applications need them more than a waiter does.
 OVERLOAD_COOLDOWN = 5
 
