@@ -7,7 +7,7 @@
 
 const check = require("./check.js");
 const { ConditionFailed, isTransient } = require("./errors.js");
-const { batch } = require("./many.js");
+const { batch, didNotFit } = require("./many.js");
 const rest = require("./rest.js");
 const { transports } = require("./transport.js");
 
@@ -57,14 +57,21 @@ class Queue {
 
     /** @type {(index: number, result: any) => void} */
     const onResult = (index, result) => {
+      if (didNotFit(result)) return;
       unfinished.delete(calls[index]);
       calls[index].resolve(calls[index].decode(result));
+    };
+
+    /** @type {(index: number, error: unknown) => void} */
+    const onError = (index, error) => {
+      unfinished.delete(calls[index]);
+      calls[index].reject(error);
     };
 
     try {
       if (calls.length > 1) {
         const operations = calls.map((call) => call.operation(transport));
-        await batch(transport, operations, this.#sendOptions, onResult);
+        await batch(transport, operations, this.#sendOptions, { onResult, onError });
       }
     } catch (error) {
       if (isTransient(error) || Object(error).code === "closed") {
@@ -73,7 +80,8 @@ class Queue {
       }
     }
 
-    // A permanent error may concern just one key, so each remaining call gets its own result.
+    // One key may have made the whole batch invalid, or a read did not fit into the response. None
+    // of these calls has been applied, so they can take new idempotency keys.
     for (const call of unfinished) call.alone().then(call.resolve, call.reject);
   }
 }
@@ -108,7 +116,7 @@ class GatheredCalls {
     return this.#reads.add({
       alone: () => this.#store.exists(key),
       operation: ({ consistency }) => operation("get", key, { consistency, if_none_match: "*" }),
-      decode: ({ status }) => status !== 404,
+      decode: ({ status }) => status === 200 || status === 304,
     });
   }
 

@@ -2,6 +2,7 @@
 
 import assert from "node:assert/strict";
 import { request as forward } from "node:http";
+import { json } from "node:stream/consumers";
 import test from "node:test";
 import { connect } from "a3-store";
 import { SessionStore } from "a3-store/express-session";
@@ -24,6 +25,20 @@ async function observed(t) {
     request.pipe(forward(new URL(request.url, NODE), options, onAnswer).on("error", () => response.destroy()));
   });
   return { store: connect(address, { timeout: 30, onWarning() {} }), methods };
+}
+
+const failure = (status, code) => ({ status, problem: { code, detail: "a test" } });
+
+/** Returns a client of a fake node with two addresses, and its requests. Outside a batch, no key exists. */
+async function faked(t, resultOf) {
+  const requests = [];
+  async function handle(request, response) {
+    const { ops } = request.url.startsWith("/batch") ? await json(request) : {};
+    requests.push({ method: request.method, url: request.url, ops });
+    const body = ops ? { results: ops.map((op) => resultOf(op, requests.length)) } : { code: "no-such-key" };
+    response.writeHead(ops ? 200 : 404, { "Content-Type": ops ? "application/json" : "application/problem+json" }).end(JSON.stringify(body));
+  }
+  return { store: connect([await serve(t, handle), await serve(t, handle)], { timeout: 30, onWarning() {} }), requests };
 }
 
 const cacheOf = (store, namespace) => new Keyv({ store: new KeyvStore({ store }), namespace, throwOnErrors: true });
@@ -86,4 +101,55 @@ test("a touch writes only if it moves the expiry time by a hundredth of the life
     await sessions.touch("id", lasting(minutes));
     assert.equal(methods.filter((method) => method === "PATCH").length, touches, `at ${minutes} minutes`);
   }
+});
+
+test("hasMany asks again for a key that did not fit into the response", async (t) => {
+  const { store } = await faked(t, ({ key }) => (key.endsWith("absent") ? failure(413, "batch-answer-full") : { status: 304 }));
+
+  assert.deepEqual(await new KeyvStore({ store }).hasMany(["large", "absent"]), [true, false]);
+});
+
+test("a batch of conditional deletes gives the node less time than its attempt has", async (t) => {
+  const { store, requests } = await faked(t, () => ({ status: 200 }));
+  const adapter = new KeyvStore({ store });
+
+  await Promise.all([adapter.delete("a"), adapter.delete("b")]);
+
+  assert.match(requests.find(({ ops }) => ops[0].if_match).url, /timeout=(1s|1000ms)$/);
+});
+
+test("a write with an unknown outcome keeps its idempotency key when another write is refused", async (t) => {
+  const { store, requests } = await faked(t, ({ key }, requestCount) => {
+    if (key.endsWith("refused")) return failure(403, "forbidden");
+    return requestCount === 1 ? failure(504, "timeout") : { status: 200 };
+  });
+  const adapter = new KeyvStore({ store });
+
+  const [refused, slow] = await Promise.allSettled([adapter.set("refused", "1"), adapter.set("slow", "2")]);
+
+  assert.deepEqual(requests.slice(1).map(({ ops }) => ops), [[requests[0].ops[1]]]);
+  assert.equal(slow.value, true);
+  assert.deepEqual([refused.reason.status, refused.reason.mayBeApplied], [403, false]);
+});
+
+test("a write that is refused after an unknown outcome may have been applied", async (t) => {
+  const { store, requests } = await faked(t, (_, requestCount) => (requestCount === 1 ? failure(504, "timeout") : failure(403, "forbidden")));
+  const adapter = new KeyvStore({ store });
+
+  const results = await Promise.allSettled([adapter.set("a", "1"), adapter.set("b", "2")]);
+
+  assert.equal(requests.length, 2);
+  assert.deepEqual(results.map(({ reason }) => reason.mayBeApplied), [true, true]);
+});
+
+test("a touch is not skipped because the application's clock is behind", async (t) => {
+  const { store, methods } = await observed(t);
+  const sessions = new SessionStore({ store, prefix: "skew/", ttl: 3600 });
+  await sessions.set("id", lasting(10));
+
+  const { now } = Date;
+  t.mock.method(Date, "now", () => now() - 50 * 60_000);
+  await sessions.touch("id", {});
+
+  assert.ok(methods.includes("PATCH"));
 });
