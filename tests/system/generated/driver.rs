@@ -36,7 +36,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     update(node, "app/flags", Edit { patch, ..Edit::default() }).await?;
 
     let prefix = Some("app/");
-    let page = kv_api::list_keys(node, prefix, None, None, None, None, None, None, None).await?;
+    let page =
+        kv_api::list_keys(node, prefix, None, None, None, None, None, None, None, None).await?;
     for item in page.items {
         println!("list {}", item.key);
     }
