@@ -81,7 +81,11 @@ pub(super) struct ConsoleProbe {
 
 impl ConsoleProbe {
     pub(super) fn from_request(request: &Request) -> Option<Self> {
-        let origin = request.headers().get(ORIGIN).filter(|_| request.uri().path() == "/livez")?;
+        if request.uri().path() != "/livez" {
+            return None;
+        }
+
+        let origin = request.headers().get(ORIGIN)?;
         let page = Uri::try_from(origin.as_bytes()).ok()?;
         matches!(page.host()?, "localhost" | "127.0.0.1").then(|| Self { origin: origin.clone() })
     }
