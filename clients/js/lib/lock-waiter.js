@@ -1,9 +1,8 @@
 // Decides when a client that waits for a lock tries again.
 //
 // A long poll reports a release at once, but to every waiter, and all except one then lose the
-// race. The more of them take part, the longer that race lasts. So a loser stops polling for a
-// multiple of the time that its attempt took, and pauses between attempts instead. Only the last
-// race counts, because a longer memory would put old waiters at a disadvantage against new ones.
+// race. The more of them take part, the slower their attempts become. So after a slow attempt, a
+// waiter stops polling for a while, and backs off between attempts instead.
 //
 // Each pause ends with an attempt, even if the lock was not seen to be free. Otherwise, a waiter
 // could never win against a holder that takes the lock again right after releasing it.
@@ -20,8 +19,9 @@ const POLL_DURATION = 0.5;
 // The shortest long poll that a node accepts.
 const POLL_DURATION_MIN = 0.05;
 const SHORT_PAUSE_MAX = 0.05;
-const PAUSE_MAX = 0.5;
-// The cooldown after a lost race is random, and up to this many times as long as the attempt.
+// Up to this duration, a race leaves the lock idle for less time than backing off would.
+const FAST_ATTEMPT_MAX = 0.05;
+// The cooldown after a slower attempt is random, and up to this many times as long as the excess.
 const COOLDOWN_FACTOR = 400;
 const COOLDOWN_MAX = 20;
 // A node limits its long polls, and applications need them more than a waiter does.
@@ -33,10 +33,7 @@ class LockWaiter {
   #deadline;
   #signal;
   #attempts = 0;
-  /** How many more seconds to pause before the next poll. */
-  #cooldown = 0;
-  /** When the attempt after a change of the lock began. @type {number | undefined} */
-  #raceStartedAt;
+  #cooldownEndsAt = 0;
 
   /**
    * @param {Transport} transport
@@ -54,50 +51,48 @@ class LockWaiter {
   /**
    * Returns when the next attempt is due.
    * @param {Response | undefined} response The response to the last attempt, if it got one.
+   * @param {number} attemptDuration
    */
-  async wait(response) {
+  async wait(response, attemptDuration) {
     const attempt = this.#attempts++;
-    if (this.#raceStartedAt) this.#cooldown = cooldownAfter(now() - this.#raceStartedAt);
-    this.#raceStartedAt = undefined;
+    this.#coolDown(cooldownAfter(attemptDuration));
 
     const version = response?.status === 412 && response.headers["a3-version"];
-    if (!version) return backoff(attempt, this.#signal, this.#remaining);
-    if (this.#cooldown > 0) return this.#coolDown();
+    const mayPoll = version && now() >= this.#cooldownEndsAt;
+    const status = mayPoll ? await this.#poll(version, response.node) : undefined;
+    if (status === 503) this.#coolDown(OVERLOAD_COOLDOWN);
 
-    const seconds = Math.max(Math.min(POLL_DURATION, this.#remaining), POLL_DURATION_MIN);
-    const request = rest.longPoll(this.#key, version, seconds);
-    const status = await this.#transport.longPoll(
-      request,
-      response.node,
-      2 * seconds,
-      this.#signal,
-    );
-
-    if (status === 200 || status === 304) await this.#sleep(Math.random() * SHORT_PAUSE_MAX);
-    else if (status !== 404) await backoff(attempt, this.#signal, this.#remaining);
-
-    if (status === 503) this.#cooldown = OVERLOAD_COOLDOWN;
-    if (status === 200 || status === 404) this.#raceStartedAt = now();
+    if (status === 200 || status === 304) {
+      await sleep(Math.min(Math.random() * SHORT_PAUSE_MAX, this.#remaining), this.#signal);
+    } else if (status !== 404) {
+      await backoff(attempt, this.#signal, this.#remaining);
+    }
   }
 
   get #remaining() {
     return this.#deadline - now();
   }
 
-  #coolDown() {
-    const seconds = Math.min(Math.random() * PAUSE_MAX, this.#cooldown);
-    this.#cooldown -= seconds;
-    return this.#sleep(seconds);
+  /**
+   * @param {string} version
+   * @param {Response["node"]} node
+   */
+  #poll(version, node) {
+    const seconds = Math.max(Math.min(POLL_DURATION, this.#remaining), POLL_DURATION_MIN);
+    const request = rest.longPoll(this.#key, version, seconds);
+    return this.#transport.longPoll(request, node, 2 * seconds, this.#signal);
   }
 
   /** @param {number} seconds */
-  #sleep(seconds) {
-    return sleep(Math.min(seconds, this.#remaining), this.#signal);
+  #coolDown(seconds) {
+    this.#cooldownEndsAt = Math.max(this.#cooldownEndsAt, now() + seconds);
   }
 }
 
-/** @param {number} raceDuration */
-const cooldownAfter = (raceDuration) =>
-  Math.random() * Math.min(COOLDOWN_FACTOR * raceDuration, COOLDOWN_MAX);
+/** @param {number} attemptDuration */
+function cooldownAfter(attemptDuration) {
+  const excess = Math.max(attemptDuration - FAST_ATTEMPT_MAX, 0);
+  return Math.random() * Math.min(COOLDOWN_FACTOR * excess, COOLDOWN_MAX);
+}
 
 module.exports = { LockWaiter };

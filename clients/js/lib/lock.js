@@ -175,6 +175,7 @@ class Lease {
         ? Math.min(defaultTimeout, Math.max(deadline - now(), 2 * this.#transport.attemptTimeout))
         : defaultTimeout;
 
+      const startedAt = now();
       let response;
       try {
         if (!this.#version)
@@ -195,7 +196,7 @@ class Lease {
 
       if (now() >= deadline)
         throw new DOMException(`another client has the lock "${this.#key}"`, "TimeoutError");
-      await waiter.wait(response);
+      await waiter.wait(response, now() - startedAt);
     }
   }
 

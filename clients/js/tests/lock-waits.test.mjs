@@ -8,6 +8,9 @@ import { serve } from "./helpers.mjs";
 
 /** Returns the requests of a lock's acquisition. The node answers with these statuses, or not at all for null. */
 async function acquire(t, statuses) {
+  // Without this, a slow machine would cause a cooldown.
+  t.mock.method(Math, "random", () => 0);
+
   const requests = [];
   const address = await serve(t, (request, response) => {
     const isPoll = request.url.includes("wait=");
@@ -25,8 +28,10 @@ test("a waiter polls the holder's version", async (t) => {
   assert.deepEqual(await acquire(t, [412, 404, 201]), ["PUT", 'poll "1-1-1"', "PUT"]);
 });
 
-test("a waiter that has lost a race tries again before it polls", async (t) => {
-  assert.deepEqual(await acquire(t, [412, 404, 412, 201]), ["PUT", 'poll "1-1-1"', "PUT", "PUT"]);
+test("a waiter that has lost a race polls the new holder's version", async (t) => {
+  const requests = await acquire(t, [412, 404, 412, 404, 201]);
+
+  assert.deepEqual(requests, ["PUT", 'poll "1-1-1"', "PUT", 'poll "1-1-3"', "PUT"]);
 });
 
 for (const status of [200, 304, 403, 503, null]) {
@@ -52,21 +57,14 @@ async function pollsOf(t, attemptsMax, pollStatus, attemptMs = 0) {
   return polls;
 }
 
-test("a waiter that has seen many holders still polls", async (t) => {
-  // However slow the machine is, a cooldown then lasts for at most about forty short pauses.
-  t.mock.method(Math, "random", () => 0.01);
+test("a waiter does not poll while its attempts are slow", async (t) => {
+  t.mock.method(Math, "random", () => 0.5);
 
-  const polls = await pollsOf(t, 130, 404);
-
-  assert.ok(polls.at(-1) > 80, `polls after the attempts ${polls}`);
-});
-
-test("a waiter stops polling after it has lost a slow race", async (t) => {
-  t.mock.method(Math, "random", () => 0.1);
-
-  assert.deepEqual(await pollsOf(t, 8, 404, 50), [1]);
+  assert.deepEqual(await pollsOf(t, 4, 404, 100), []);
 });
 
 test("a waiter stops polling after a node has refused a poll", async (t) => {
+  t.mock.method(Math, "random", () => 0);
+
   assert.deepEqual(await pollsOf(t, 6, 503), [1]);
 });

@@ -1,9 +1,8 @@
 """Decides when a client that waits for a lock tries again.
 
 A long poll reports a release at once, but to every waiter, and all except one then lose the race.
-The more of them take part, the longer that race lasts. So a loser stops polling for a multiple of
-the time that its attempt took, and pauses between attempts instead. Only the last race counts,
-because a longer memory would put old waiters at a disadvantage against new ones.
+The more of them take part, the slower their attempts become. So after a slow attempt, a waiter
+stops polling for a while, and backs off between attempts instead.
 
 Each pause ends with an attempt, even if the lock was not seen to be free. Otherwise, a waiter could
 never win against a holder that takes the lock again right after releasing it.
@@ -23,8 +22,9 @@ POLL_DURATION = 0.5
 # The shortest long poll that a node accepts.
 POLL_DURATION_MIN = 0.05
 SHORT_PAUSE_MAX = 0.05
-PAUSE_MAX = 0.5
-# The cooldown after a lost race is random, and up to this many times as long as the attempt.
+# Up to this duration, a race leaves the lock idle for less time than backing off would.
+FAST_ATTEMPT_MAX = 0.05
+# The cooldown after a slower attempt is random, and up to this many times as long as the excess.
 COOLDOWN_FACTOR = 400
 COOLDOWN_MAX = 20
 # A node limits its long polls, and applications need them more than a waiter does.
@@ -46,49 +46,38 @@ class LockWaiter:
         self._stop = stop
 
         self.attempts = 0
-        self._cooldown = 0.0
-        """How many more seconds to pause before the next poll."""
-        self._race_started_at: float | None = None
-        """When the attempt after a change of the lock began."""
+        self._cooldown_ends_at = 0.0
 
-    async def wait(self, refusal: Refusal | None) -> None:
+    async def wait(self, refusal: Refusal | None, attempt_duration: float) -> None:
         """Returns when the next attempt is due. `refusal` is None if the last one failed."""
         delay = backoff(self.attempts)
         self.attempts += 1
-        if self._race_started_at is not None:
-            self._cooldown = _cooldown_after(monotonic() - self._race_started_at)
-        self._race_started_at = None
+        self._cool_down(_cooldown_after(attempt_duration))
 
-        if not refusal:
-            return await self._sleep(delay)
-        if self._cooldown > 0:
-            return await self._cool_down()
+        status = None
+        if refusal and monotonic() >= self._cooldown_ends_at:
+            status = await self._poll(refusal)
+        if status == 503:
+            self._cool_down(OVERLOAD_COOLDOWN)
 
-        status = await self._poll(refusal)
         if status in (200, 304):
             await self._sleep(random.uniform(0, SHORT_PAUSE_MAX))
         elif status != 404:
             await self._sleep(delay)
-
-        if status == 503:
-            self._cooldown = OVERLOAD_COOLDOWN
-        if status in (200, 404):
-            self._race_started_at = monotonic()
 
     async def _poll(self, refusal: Refusal) -> int | None:
         seconds = max(min(POLL_DURATION, self._deadline - monotonic()), POLL_DURATION_MIN)
         request = requests.long_poll(self._key, refusal.version, seconds)
         return await self._transport.long_poll(request, refusal.node, 2 * seconds, self._stop)
 
-    async def _cool_down(self) -> None:
-        seconds = min(random.uniform(0, PAUSE_MAX), self._cooldown)
-        self._cooldown -= seconds
-        await self._sleep(seconds)
+    def _cool_down(self, seconds: float) -> None:
+        self._cooldown_ends_at = max(self._cooldown_ends_at, monotonic() + seconds)
 
     async def _sleep(self, seconds: float) -> None:
         timeout = min(seconds, self._deadline - monotonic())
         await self._transport.io.wait(self._stop, timeout=timeout)
 
 
-def _cooldown_after(race_duration: float) -> float:
-    return random.uniform(0, min(COOLDOWN_FACTOR * race_duration, COOLDOWN_MAX))
+def _cooldown_after(attempt_duration: float) -> float:
+    excess = max(attempt_duration - FAST_ATTEMPT_MAX, 0)
+    return random.uniform(0, min(COOLDOWN_FACTOR * excess, COOLDOWN_MAX))

@@ -150,6 +150,7 @@ class Lease:
         failure: StoreError | None = None
 
         while True:
+            started_at = monotonic()
             refusal = None
             try:
                 refusal = await self._write(
@@ -180,7 +181,7 @@ class Lease:
 
             if monotonic() >= deadline:
                 raise TimeoutError(f"another client has the lock {options.key!r}") from failure
-            await waiter.wait(refusal)
+            await waiter.wait(refusal, monotonic() - started_at)
 
     def _start_holding(self) -> Lock:
         if self._survives_close:

@@ -1,6 +1,7 @@
 """The requests behind lock waits and reads of large values."""
 
 import os
+import random
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
@@ -9,7 +10,7 @@ from unittest import mock
 import pytest
 from both import until
 
-from a3_store import Store
+from a3_store import Store, _lock_waiter
 from a3_store._aiohttp import AsyncIo
 from a3_store._requests import Request
 from a3_store._transport import Transport
@@ -49,6 +50,13 @@ def test_large_values_are_read_without_a_batch_until_they_are_small_again(store:
     assert len(sent) <= 20
 
 
+@pytest.fixture
+def fast_attempts(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keeps a slow machine from causing a cooldown."""
+    monkeypatch.setattr(_lock_waiter, "FAST_ATTEMPT_MAX", 60)
+
+
+@pytest.mark.usefixtures("fast_attempts")
 def test_lock_waiter_polls_until_the_release(store: Store, key: str, sent: list[Request]) -> None:
     def wait_for_lock() -> bool:
         with store.lock(key, wait=60) as lock:
@@ -67,6 +75,20 @@ def test_lock_waiter_polls_until_the_release(store: Store, key: str, sent: list[
         assert waiter.result()
 
 
+def test_lock_waiter_does_not_poll_while_attempts_are_slow(
+    store: Store, key: str, sent: list[Request], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(_lock_waiter, "FAST_ATTEMPT_MAX", -1)
+    monkeypatch.setattr(random, "uniform", lambda _low, high: high)
+    store.put(key, "another holder", if_absent=True)
+
+    with pytest.raises(TimeoutError), store.lock(key, wait=1):
+        pass
+
+    assert {request.method for request in sent} == {"PUT"}
+
+
+@pytest.mark.usefixtures("fast_attempts")
 def test_lock_waiter_stops_polling_after_a_503(store: Store, key: str, monkeypatch: pytest.MonkeyPatch) -> None:
     long_poll = mock.AsyncMock(return_value=503)
     monkeypatch.setattr(Transport, "long_poll", long_poll)
