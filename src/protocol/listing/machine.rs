@@ -131,6 +131,8 @@ pub struct ListingMachine {
     ring: Arc<Ring>,
     now: Hlc,
     request: ListRequest,
+    /// The position after all keys with the requested prefix, if there is one.
+    prefix_end: Option<Bytes>,
     sources: ScanSources,
     /// The next position to process, or `None` once all keys have been processed.
     position: Option<Bytes>,
@@ -155,15 +157,17 @@ impl ListingMachine {
         ring: Arc<Ring>,
         now: Hlc,
     ) -> Self {
+        let prefix_end = prefix_end(&request.prefix);
         let position = Some(request.from.clone().max(request.prefix.clone()));
-        let position = position
-            .filter(|position| prefix_end(&request.prefix).is_none_or(|end| *position < end));
+        let position =
+            position.filter(|position| prefix_end.as_ref().is_none_or(|end| position < end));
 
         Self {
             ring,
             now,
             sources: ScanSources::new(request.level, health_view),
             request,
+            prefix_end,
             position,
             unresolved_key: None,
             items: Vec::new(),
@@ -387,12 +391,12 @@ impl ListingMachine {
             let bound = self
                 .sources
                 .active_sources()
-                .filter_map(|source| source.next_position.clone())
+                .filter_map(|source| source.next_position.as_ref())
                 .min();
             let heads = self.sources.active_sources().filter_map(|source| source.entries.front());
             let next_key = heads.map(|entry| &entry.key).min().cloned();
             if let Some(key) = next_key
-                && bound.as_ref().is_none_or(|bound| key.as_bytes() < &bound[..])
+                && bound.is_none_or(|bound| key.as_bytes() < &bound[..])
             {
                 self.process_key(key);
                 continue;
@@ -400,8 +404,8 @@ impl ListingMachine {
 
             // All buffered keys below the bound have been processed. If there is no bound, the
             // sources have no more keys and the listing is complete.
-            if bound.is_none() || self.position < bound {
-                self.advance(bound);
+            if bound.is_none() || self.position.as_ref() < bound {
+                self.advance(bound.cloned());
             }
             return;
         }
@@ -496,8 +500,8 @@ impl ListingMachine {
     }
 
     fn advance(&mut self, position: Option<Bytes>) {
-        let end = prefix_end(&self.request.prefix);
-        self.position = position.filter(|position| end.as_ref().is_none_or(|end| position < end));
+        let end = self.prefix_end.as_ref();
+        self.position = position.filter(|position| end.is_none_or(|end| position < end));
         self.sources.advance(self.position.as_ref());
     }
 

@@ -2,6 +2,7 @@
 
 use a3_ports::{Hint, StoreError};
 use a3_types::{Key, NodeNum, Slot};
+use bytes::Bytes;
 use rusqlite::{CachedStatement, Connection};
 use smallvec::SmallVec;
 
@@ -41,7 +42,8 @@ pub(crate) fn scan_hints(
     while !page.is_full() {
         let Some(columns) = rows.next().map_err(damaged)? else { break };
         let slot = columns.get(hint::COLUMN_SLOT).map(Slot).ok();
-        let Some((slot, key)) = slot.zip(read_key(columns, hint::COLUMN_KEY)) else {
+        let key = read_key(columns, hint::COLUMN_KEY, Bytes::copy_from_slice);
+        let Some((slot, key)) = slot.zip(key) else {
             slots_with_unreadable_key.push(slot.unwrap_or(Slot(0)));
             continue;
         };

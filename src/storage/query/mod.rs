@@ -1,5 +1,6 @@
 //! Queries that read and verify many rows.
 
+mod blob_arena;
 pub(crate) mod chunks;
 pub(crate) mod hint_page;
 pub(crate) mod leaf_contents;

@@ -26,6 +26,7 @@ use a3_types::{Key, NodeNum, RecordInfo, ScanPage, ScanRequest, Slot, SlotSet, T
 use bytes::Bytes;
 use rusqlite::{Connection, params};
 
+use super::blob_arena::BlobArena;
 use crate::metrics::{Metrics, display_key, read_error};
 use crate::tables::row::{self, LoadedRow, RECORD_COLUMN_COUNT, RowInfo, is_tombstone, read_key};
 use crate::tables::slot_walk::{self, RowPlacement, SlotWalk};
@@ -108,6 +109,7 @@ struct ScanMerge<'a> {
     /// A min-heap of each range's next key, paired with the range's index.
     next_keys: BinaryHeap<Reverse<(Key, usize)>>,
     uncertain_slots: SlotSet,
+    blobs: BlobArena,
 }
 
 impl<'a> ScanMerge<'a> {
@@ -152,6 +154,7 @@ impl<'a> ScanMerge<'a> {
             ranges,
             next_keys: BinaryHeap::new(),
             uncertain_slots: SlotSet::NONE,
+            blobs: BlobArena::default(),
         }
     }
 
@@ -299,20 +302,11 @@ impl<'a> ScanMerge<'a> {
         let Some(from) = range.next_position.take() else { return Ok(()) };
 
         match range.hint_target {
-            None => read_records(
-                self.conn,
-                self.metrics,
-                self.seed,
-                range,
-                &from,
-                &self.scan.prefix,
-                &mut self.uncertain_slots,
-            )?,
-            Some(target) => {
-                read_hints(self.conn, self.metrics, range, target, &from, &self.scan.prefix)?
-            }
+            None => self.read_records(index, &from)?,
+            Some(target) => self.read_hints(index, target, &from)?,
         }
 
+        let range = &mut self.ranges[index];
         // Grow the chunks slowly. A slot that has more keys on this page than estimated usually has
         // only a few more.
         range.rows_requested += range.chunk_rows;
@@ -322,6 +316,105 @@ impl<'a> ScanMerge<'a> {
         {
             range.next_position = Some(position_after(last));
         }
+        Ok(())
+    }
+
+    /// Buffers a chunk of a slot's records, and sets its `next_position` if there may be more.
+    fn read_records(&mut self, index: usize, from: &Bytes) -> rusqlite::Result<()> {
+        let Self { conn, metrics, seed, uncertain_slots, blobs, .. } = self;
+        let prefix = &self.scan.prefix;
+        let range = &mut self.ranges[index];
+        let slot = range.slot;
+
+        let mut walk = SlotWalk::starting_at(*seed, slot, from);
+        let mut select = conn.prepare_cached(row::SCAN_METADATA_FROM)?;
+        let mut rows = select.query(params![slot.0, &from[..]])?;
+
+        while let Some(row) = rows.next()? {
+            match walk.advance(row)? {
+                RowPlacement::InSlot(_) => {}
+                RowPlacement::WrongSlot => {
+                    let (_, raw_key) = slot_walk::slot_and_key(row)?;
+                    metrics.report_damaged_row(
+                        slot,
+                        &display_key(raw_key),
+                        &"key is in the wrong slot",
+                    );
+                    uncertain_slots.insert(slot);
+                    continue;
+                }
+                RowPlacement::EndOfWalk => return Ok(()),
+            }
+
+            if range.omitted_tombstones < range.omitted_tombstones_max
+                && walk.key().starts_with(prefix)
+                && is_tombstone(row)?
+            {
+                range.omitted_tombstones += 1;
+                continue;
+            }
+
+            let Some(key) = read_key(row, RECORD_COLUMN_COUNT, |key| blobs.copy(key)) else {
+                metrics.report_damaged_row(slot, &"unreadable", &"invalid key");
+                uncertain_slots.insert(slot);
+                continue;
+            };
+            if !key.as_bytes().starts_with(prefix) {
+                // The first key without the prefix ends the scan of this slot. If that key is damaged,
+                // however, we may be stopping too early, so flag the slot as possibly incomplete.
+                if !slot_walk::is_intact(row, *seed)? {
+                    metrics.report_damaged_row(
+                        slot,
+                        &key,
+                        &"a row's key is damaged, so the listing may be incomplete",
+                    );
+                    uncertain_slots.insert(slot);
+                }
+                return Ok(());
+            }
+
+            let copy = read_copy(row, slot, &key, blobs, metrics, "checksum mismatch")?;
+            // Do not end the chunk on a damaged row. Its key may sort too high, so resuming after it
+            // could skip intact rows. Reading one more row detects that as an ordering error.
+            let rows_max = if copy.is_some() { range.chunk_rows } else { CHUNK_ROWS_MAX + 1 };
+            range.buffer.push_back((key, copy));
+            if range.buffer.len() >= rows_max {
+                range.next_position = Some(from.clone());
+                return Ok(());
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads a chunk of the hints for one node.
+    fn read_hints(&mut self, index: usize, target: NodeNum, from: &Bytes) -> rusqlite::Result<()> {
+        let Self { conn, metrics, blobs, .. } = self;
+        let prefix = &self.scan.prefix;
+        let range = &mut self.ranges[index];
+
+        let mut select = conn.prepare_cached(row::SCAN_HINT_METADATA)?;
+        let mut rows =
+            select.query(params![target.0, range.slot.0, &from[..], range.chunk_rows as i64])?;
+
+        let mut rows_read = 0;
+        while let Some(row) = rows.next()? {
+            rows_read += 1;
+            let Some(key) = read_key(row, RECORD_COLUMN_COUNT, |key| blobs.copy(key)) else {
+                // It is safe to skip this damaged hint, because it can never be delivered or returned
+                // by a read.
+                metrics.report_damaged_row(range.slot, &"unreadable", &"invalid hint key");
+                continue;
+            };
+            if !key.as_bytes().starts_with(prefix) {
+                return Ok(());
+            }
+
+            let copy = read_copy(row, range.slot, &key, blobs, metrics, "hint checksum mismatch")?;
+            range.buffer.push_back((key, copy));
+        }
+
+        range.next_position =
+            (rows_read == range.chunk_rows && !range.buffer.is_empty()).then(|| from.clone());
         Ok(())
     }
 
@@ -355,120 +448,15 @@ impl<'a> ScanMerge<'a> {
     }
 }
 
-/// Buffers a chunk of a slot's records, and sets `range.next` if there may be more.
-fn read_records(
-    conn: &Connection,
-    metrics: &Metrics,
-    seed: TokenSeed,
-    range: &mut ScanRange,
-    from: &Bytes,
-    prefix: &[u8],
-    doubtful: &mut SlotSet,
-) -> rusqlite::Result<()> {
-    let slot = range.slot;
-    let mut walk = SlotWalk::starting_at(seed, slot, from);
-    let mut select = conn.prepare_cached(row::SCAN_METADATA_FROM)?;
-    let mut rows = select.query(params![slot.0, &from[..]])?;
-
-    while let Some(row) = rows.next()? {
-        match walk.advance(row)? {
-            RowPlacement::InSlot(_) => {}
-            RowPlacement::WrongSlot => {
-                let (_, raw_key) = slot_walk::slot_and_key(row)?;
-                metrics.report_damaged_row(
-                    slot,
-                    &display_key(raw_key),
-                    &"key is in the wrong slot",
-                );
-                doubtful.insert(slot);
-                continue;
-            }
-            RowPlacement::EndOfWalk => return Ok(()),
-        }
-
-        if range.omitted_tombstones < range.omitted_tombstones_max
-            && walk.key().starts_with(prefix)
-            && is_tombstone(row)?
-        {
-            range.omitted_tombstones += 1;
-            continue;
-        }
-
-        let Some(key) = read_key(row, RECORD_COLUMN_COUNT) else {
-            metrics.report_damaged_row(slot, &"unreadable", &"invalid key");
-            doubtful.insert(slot);
-            continue;
-        };
-        if !key.as_bytes().starts_with(prefix) {
-            // The first key without the prefix ends the scan of this slot. If that key is damaged,
-            // however, we may be stopping too early, so flag the slot as possibly incomplete.
-            if !slot_walk::is_intact(row, seed)? {
-                metrics.report_damaged_row(
-                    slot,
-                    &key,
-                    &"a row's key is damaged, so the listing may be incomplete",
-                );
-                doubtful.insert(slot);
-            }
-            return Ok(());
-        }
-
-        let copy = read_copy(row, slot, &key, metrics, "checksum mismatch")?;
-        // Do not end the chunk on a damaged row. Its key may sort too high, so resuming after it
-        // could skip intact rows. Reading one more row detects that as an ordering error.
-        let rows_max = if copy.is_some() { range.chunk_rows } else { CHUNK_ROWS_MAX + 1 };
-        range.buffer.push_back((key, copy));
-        if range.buffer.len() >= rows_max {
-            range.next_position = Some(from.clone());
-            return Ok(());
-        }
-    }
-    Ok(())
-}
-
-/// Reads a chunk of the hints for one node.
-fn read_hints(
-    conn: &Connection,
-    metrics: &Metrics,
-    range: &mut ScanRange,
-    target: NodeNum,
-    from: &Bytes,
-    prefix: &[u8],
-) -> rusqlite::Result<()> {
-    let mut select = conn.prepare_cached(row::SCAN_HINT_METADATA)?;
-    let mut rows =
-        select.query(params![target.0, range.slot.0, &from[..], range.chunk_rows as i64])?;
-
-    let mut rows_read = 0;
-    while let Some(row) = rows.next()? {
-        rows_read += 1;
-        let Some(key) = read_key(row, RECORD_COLUMN_COUNT) else {
-            // It is safe to skip this damaged hint, because it can never be delivered or returned
-            // by a read.
-            metrics.report_damaged_row(range.slot, &"unreadable", &"invalid hint key");
-            continue;
-        };
-        if !key.as_bytes().starts_with(prefix) {
-            return Ok(());
-        }
-
-        let copy = read_copy(row, range.slot, &key, metrics, "hint checksum mismatch")?;
-        range.buffer.push_back((key, copy));
-    }
-
-    range.next_position =
-        (rows_read == range.chunk_rows && !range.buffer.is_empty()).then(|| from.clone());
-    Ok(())
-}
-
 fn read_copy(
     row: &rusqlite::Row<'_>,
     slot: Slot,
     key: &Key,
+    blobs: &mut BlobArena,
     metrics: &Metrics,
     damage_reason: &str,
 ) -> rusqlite::Result<ScannedCopy> {
-    Ok(match row::read_info(row, key)? {
+    Ok(match row::read_info(row, key, |blob| blobs.copy(blob))? {
         RowInfo::Whole(record) => Some(RecordInfo::from_record(&record, true)),
         RowInfo::MetadataOnly(info) => Some(info),
         RowInfo::Damaged => {

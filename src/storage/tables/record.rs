@@ -89,7 +89,8 @@ impl FoundRow {
     pub(crate) fn from_row(columns: &Row<'_>, key: &Key) -> rusqlite::Result<Self> {
         let mut found = Self { row: LoadedRow::from_row(columns, key)?, unread_value: None };
         if found.row.intact_row.is_none()
-            && let RowInfo::MetadataOnly(info) = row::read_info(columns, key)?
+            && let RowInfo::MetadataOnly(info) =
+                row::read_info(columns, key, Bytes::copy_from_slice)?
         {
             found.unread_value =
                 columns.get::<_, i64>(RECORD_COLUMN_COUNT).ok().map(|id| (info, id));

@@ -11,6 +11,7 @@ use a3_types::limits::HUGE_VALUE_BYTES_MIN;
 use a3_types::{
     Content, ContentType, Hlc, Key, Record, RecordInfo, RecordSummary, Slot, Version, WriterId,
 };
+use bytes::Bytes;
 use rusqlite::types::ValueRef;
 use rusqlite::{
     CachedStatement, Connection, OptionalExtension, Row, ToSql, params, params_from_iter,
@@ -192,8 +193,7 @@ impl LoadedRow {
     /// Parses and verifies a row returned by a query that was built with `select_columns`.
     pub(crate) fn from_row(row: &Row<'_>, key: &Key) -> rusqlite::Result<Self> {
         let size = row_size(row, key.as_bytes())?;
-        let intact_row =
-            parse_unverified(row).filter(|intact_row| intact_row.record.is_intact(key));
+        let intact_row = parse_verified(row, key, Bytes::copy_from_slice);
         Ok(Self {
             size,
             raw_version: version_and_checksum(row).map(|(version, _)| version),
@@ -248,18 +248,22 @@ pub(crate) enum RowInfo {
     Damaged,
 }
 
-/// Reads a row whose large value was not selected.
-pub(crate) fn read_info(row: &Row<'_>, key: &Key) -> rusqlite::Result<RowInfo> {
+/// Reads a row whose large value was not selected. `copy` takes its blobs out of SQLite's memory.
+pub(crate) fn read_info(
+    row: &Row<'_>,
+    key: &Key,
+    copy: impl FnMut(&[u8]) -> Bytes,
+) -> rusqlite::Result<RowInfo> {
     let info = if row.get_ref(COLUMN_LARGE_VALUE_ID)? == ValueRef::Null {
-        LoadedRow::from_row(row, key)?.intact_row.map(|intact| RowInfo::Whole(intact.record))
+        parse_verified(row, key, copy).map(|intact| RowInfo::Whole(intact.record))
     } else {
-        parse_metadata(row).map(RowInfo::MetadataOnly)
+        parse_metadata(row, copy).map(RowInfo::MetadataOnly)
     };
     Ok(info.unwrap_or(RowInfo::Damaged))
 }
 
 /// Returns the unverified metadata of a row with a large value, or `None` if it is malformed.
-fn parse_metadata(row: &Row<'_>) -> Option<RecordInfo> {
+fn parse_metadata(row: &Row<'_>, copy: impl FnMut(&[u8]) -> Bytes) -> Option<RecordInfo> {
     let nullable_int = |column| row.get_ref(column).ok()?.as_i64_or_null().ok();
     let (version, checksum) = version_and_checksum(row)?;
 
@@ -269,7 +273,7 @@ fn parse_metadata(row: &Row<'_>) -> Option<RecordInfo> {
         tombstone: false,
         checksum,
         bytes: nullable_int(COLUMN_LARGE_BYTES)?? as u64,
-        content_type: content_type(row)?,
+        content_type: content_type(row, copy)?,
         expires_at_ms: nullable_int(COLUMN_EXPIRES_AT)?.map(|ms| ms as u64),
         value: None,
     })
@@ -286,13 +290,17 @@ pub(crate) fn bytes_of(value: ValueRef<'_>) -> Option<&[u8]> {
 }
 
 /// Returns `None` if the column is not a valid content type, and `Some(None)` if it is NULL.
-fn content_type(row: &Row<'_>) -> Option<Option<ContentType>> {
+fn content_type(row: &Row<'_>, copy: impl FnMut(&[u8]) -> Bytes) -> Option<Option<ContentType>> {
     let text = bytes_of(row.get_ref(COLUMN_CONTENT_TYPE).ok()?);
-    text.map(|text| ContentType::new(text.to_vec())).transpose().ok()
+    text.map(copy).map(ContentType::new).transpose().ok()
 }
 
-/// Parses the row's record, or returns `None` if it is malformed. The caller verifies the checksum.
-fn parse_unverified(row: &Row<'_>) -> Option<IntactRow> {
+/// Parses the row's record, or returns `None` if it is malformed or fails its checksum.
+pub(super) fn parse_verified(
+    row: &Row<'_>,
+    key: &Key,
+    mut copy: impl FnMut(&[u8]) -> Bytes,
+) -> Option<IntactRow> {
     let int = |column| row.get_ref(column).ok()?.as_i64_or_null().ok()?;
     let blob = |column| row.get_ref(column).ok().and_then(bytes_of);
 
@@ -304,15 +312,14 @@ fn parse_unverified(row: &Row<'_>) -> Option<IntactRow> {
     let content = match value {
         None => Content::Tombstone,
         Some(bytes) => Content::Value {
-            bytes: bytes.to_vec().into(),
-            content_type: content_type(row)?,
+            bytes: copy(bytes),
+            content_type: content_type(row, copy)?,
             expires_at_ms: int(COLUMN_EXPIRES_AT).map(|ms| ms as u64),
         },
     };
-    Some(IntactRow {
-        record: Record { version, written, content, checksum },
-        large_value_id: large,
-    })
+
+    let record = Record { version, written, content, checksum };
+    record.is_intact(key).then_some(IntactRow { record, large_value_id: large })
 }
 
 /// Returns a key's stored version and checksum without reading its large value.
@@ -344,7 +351,9 @@ pub(crate) fn summary_if_large(
     now: Hlc,
 ) -> Option<RecordSummary> {
     let mut select = conn.prepare_cached(SELECT_METADATA).ok()?;
-    let info = select.query_row(params![slot.0, key.as_bytes()], |row| read_info(row, key));
+    let info = select.query_row(params![slot.0, key.as_bytes()], |row| {
+        read_info(row, key, Bytes::copy_from_slice)
+    });
     let Ok(RowInfo::MetadataOnly(info)) = info else { return None };
 
     let RecordInfo { version, written, tombstone, checksum, expires_at_ms, .. } = info;
@@ -466,7 +475,11 @@ pub(crate) fn delete_large_value(conn: &Connection, id: i64) -> rusqlite::Result
     Ok(())
 }
 
-pub(crate) fn read_key(row: &Row<'_>, column: usize) -> Option<Key> {
+pub(crate) fn read_key(
+    row: &Row<'_>,
+    column: usize,
+    copy: impl FnOnce(&[u8]) -> Bytes,
+) -> Option<Key> {
     let bytes = row.get_ref(column).ok()?.as_blob().ok()?;
-    Key::new(bytes.to_vec()).ok()
+    Key::new(copy(bytes)).ok()
 }

@@ -12,9 +12,10 @@
 //! scrub reads the value.
 
 use a3_types::{Key, Slot, Token, TokenSeed};
+use bytes::Bytes;
 use rusqlite::{Connection, OptionalExtension, Row, ffi, params};
 
-use crate::tables::row::{self, COLUMN_LARGE_VALUE_ID, LoadedRow, RECORD_COLUMN_COUNT};
+use crate::tables::row::{self, COLUMN_LARGE_VALUE_ID, RECORD_COLUMN_COUNT};
 
 /// Where a row belongs, relative to the slot that is being walked.
 pub(crate) enum RowPlacement {
@@ -130,5 +131,5 @@ pub(crate) fn is_intact(row: &Row<'_>, seed: TokenSeed) -> rusqlite::Result<bool
     }
 
     let has_large_value = row.get_ref(COLUMN_LARGE_VALUE_ID)? != rusqlite::types::ValueRef::Null;
-    Ok(has_large_value || LoadedRow::from_row(row, &key)?.intact_row.is_some())
+    Ok(has_large_value || row::parse_verified(row, &key, Bytes::copy_from_slice).is_some())
 }
