@@ -31,7 +31,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     add("--newest", action="store_true", help="run the clients on the newest Node.js and Python that conda-forge has")
     add("--small", action="store_true", dest="ci", help="use fewer keys and rounds")
     add("--seed", type=int, default=1, help="random seed for fault targets, fault timing and generated requests (1)")
-    add("--keys", type=int, help="store this many keys in the large cases of `faults` (1,000,000; with --small 100,000)")
+    add("--keys", type=int, help="store this many keys in the large cases of `faults` and `sizes` (1,000,000; with --small 100,000)")
     add("--requests", type=int, help="send this many requests in `faults memory` (1,000,000; with --small 200,000)")
     add("--minutes", type=int, default=10, help="run `faults soak` for this long (10; at least 6)")
     add("--picture", metavar="FOLDER", help="make `dashboards` and `learn` save the images for the docs in this directory")

@@ -3,6 +3,7 @@
 Every step must finish with exact values and without starting over, while a client that writes small values sees no error.
 """
 
+import argparse
 import base64
 import contextlib
 import dataclasses
@@ -16,9 +17,10 @@ import urllib.request
 from collections.abc import Callable, Iterator
 
 import pytest
-from cluster import Answer, Client, Cluster, Failed, Node, aim, check, free_ports, path_of, program, run, wait_until
+from cluster import Answer, Client, Cluster, Failed, Node, aim, check, free_ports, note, path_of, program, run, wait_until
 from memory import limited
 from release import PREVIOUS, Release
+from slow_disk import Disk
 
 MIB = 1 << 20
 PREFIX = "files/"
@@ -276,6 +278,35 @@ def test_tour(corner: Corner, tmp_path: pathlib.Path) -> None:
         tour.change_topology("join", tour.join)
         tour.change_topology("leave", tour.leave)
         tour.expire()
+
+
+@pytest.mark.parametrize("fault", ["dead-node", "slow-disks"])
+def test_many_keys(fault: str, options: argparse.Namespace, tmp_path: pathlib.Path) -> None:
+    """Nodes of 256 MiB import a million keys, while a client that writes small values sees no error."""
+    file = tmp_path / "keys.ndjson"
+    with file.open("w") as lines:
+        lines.writelines(json.dumps({"key": f"{PREFIX}{number}", "value": f"{number:100}"}) + "\n" for number in range(options.keys))
+
+    with contextlib.ExitStack() as stack:
+        disks = Disk(25).variables() if fault == "slow-disks" else {}
+        cluster = Cluster(rf=2, MEMORY_BYTES_MAX="256MiB", **disks)
+        for node in cluster.nodes:
+            node.executable = stack.enter_context(limited(program(), 256))
+        first, _, last = stack.enter_context(cluster).nodes
+        if fault == "dead-node":
+            last.kill()
+
+        writer = SmallWriter(first)
+        stack.callback(writer.stop)
+        run(program(), "import", str(file), "--host", first.url, timeout=3 * PATIENCE)
+        writer.stop()
+
+        failures = [answer for _, answer in writer.results if not answer.ok]
+        check(not failures, f"{len(failures)} of {len(writer.results)} small writes failed {failures[:1] or ''}")
+        note(f"the slowest small write took {max(seconds for seconds, _ in writer.results):.2f} s")
+
+        usage = json.loads(run(program(), "du", PREFIX, "--output=json", "--host", first.url, timeout=PATIENCE))
+        check(usage["keys"] == options.keys, f"the cluster has {usage['keys']:,} of the {options.keys:,} keys")
 
 
 @pytest.mark.gate
