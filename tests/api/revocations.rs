@@ -6,6 +6,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
 use crate::harness::{Cluster, Setup};
+use crate::support::waiting::eventually;
 use crate::tokens::{Holder, admin, limited, new_signer, secured, token};
 
 /// Creates an admin token, and returns its ID and the signed token.
@@ -90,6 +91,28 @@ async fn request_fails_if_its_token_is_revoked_before_the_body() {
 
     assert_eq!(admin.status("GET", "/kv/a").await, 404);
     assert_eq!(listed(&admin, "heir").await.len(), 0);
+}
+
+#[tokio::test]
+async fn revocation_stops_an_import_whose_body_has_been_read() {
+    let (cluster, signer) = secured(1).await;
+    let admin = Holder::new(cluster.at(1), &signer, &token("admin", admin()));
+    let (id, text) = created(&admin, "importer").await;
+    let importer = holder(&cluster, 1, &text);
+
+    // The lines of one key are written one by one, long after the node has read them all.
+    let lines = "{\"key\":\"a\",\"value\":\"x\"}\n".repeat(16_000);
+    let revoke = async {
+        eventually("the import has begun", async || {
+            (admin.status("GET", "/kv/a").await == 200).then_some(())
+        })
+        .await;
+        assert_eq!(admin.status("DELETE", &format!("/tokens/{id}")).await, 200);
+    };
+    let (response, ()) = tokio::join!(importer.request("POST", "/import", &lines), revoke);
+
+    assert_eq!(response.status, 401);
+    assert_eq!(response.json()["outcome"], "unknown");
 }
 
 #[tokio::test]

@@ -165,7 +165,7 @@ pub(super) async fn import(State(api): Api, request: Request) -> Result<Json<Imp
         assigns_new_versions: restamp,
         prefix: params.prefix.unwrap_or_default(),
         api: &api,
-        token_holder,
+        token_holder: token_holder.as_ref(),
         is_admin,
         tally: &tally,
         at_eof: false,
@@ -184,16 +184,27 @@ pub(super) async fn import(State(api): Api, request: Request) -> Result<Json<Imp
     };
     let options = Options { restamp, new_writes, is_admin, attempt };
 
-    let result = if dry_run {
-        Box::pin(source.preview(options)).await
-    } else {
+    let run = async {
+        if dry_run {
+            return source.preview(options).await;
+        }
+
         let on_result = |line: ImportLine, line_result| {
             tally.lock().record_write_result(line.number, &line.key, line_result)
         };
         let lines = stream::unfold(source, async |mut source| {
             Some((source.next_line().await.transpose()?, source))
         });
-        Box::pin(api.node.import(Box::pin(lines), options, on_result)).await
+        api.node.import(Box::pin(lines), options, on_result).await
+    };
+
+    // An invalid token also stops the lines that have already been read.
+    let result = tokio::select! {
+        biased;
+        problem = wait_for_token_expiry(&api.node, token_holder.as_ref()) => {
+            Err(ImportError::Source(problem))
+        }
+        result = Box::pin(run) => result,
     };
     import_response(result, tally.into_inner())
 }
@@ -264,7 +275,7 @@ struct ImportSource<'a> {
     prefix: Bytes,
     api: &'a ApiState,
     /// `None` if the cluster does not require tokens.
-    token_holder: Option<TokenHolder>,
+    token_holder: Option<&'a TokenHolder>,
     /// Whether the client is an administrator. Always true if the cluster does not require tokens.
     is_admin: bool,
     tally: &'a Mutex<ImportTally>,
@@ -344,7 +355,7 @@ impl ImportSource<'_> {
     }
 
     fn check_access(&self, key: &Key, entry: &ImportEntry) -> Result<(), Problem> {
-        let Some(holder) = &self.token_holder else { return Ok(()) };
+        let Some(holder) = self.token_holder else { return Ok(()) };
         holder.check_key_access(key, true)?;
 
         // Only an administrator may restore a value that exceeds the current size limit.
@@ -367,9 +378,6 @@ impl ImportSource<'_> {
 
         let chunk = tokio::select! {
             biased;
-            problem = wait_for_token_expiry(&self.api.node, self.token_holder.as_ref()) => {
-                return Err(problem);
-            }
             chunk = next_chunk => chunk?,
             () = wait_for_stop(&self.api.node) => {
                 return Err(Problem::new(Code::NotReady, "the node is stopping"));
