@@ -121,7 +121,7 @@ impl Node {
             groups.sort_by_cached_key(|group| group.operations.first().map(|op| slot_of(op.key())));
         }
 
-        let mut window = self.window_capacity.open(groups.len());
+        let mut window = self.window_capacity.open(groups.len(), Some(deadline));
         let mut groups = groups.into_iter().peekable();
         let mut in_flight = FuturesUnordered::new();
         loop {

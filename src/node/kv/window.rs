@@ -3,7 +3,7 @@
 //! Keys that are in flight together share round trips, disk syncs and database pages. However, a
 //! wide window of large values would exhaust memory, and on a slow link, its operations would all
 //! time out together. A window therefore starts narrow, and is wide only for light operations, and
-//! only while they succeed quickly.
+//! only while they succeed quickly enough.
 
 use std::time::Duration;
 
@@ -14,8 +14,7 @@ use tokio::time::Instant;
 pub const NARROW_WINDOW_KEYS: usize = 64;
 /// The largest value of a light operation.
 const LIGHT_VALUE_BYTES_MAX: usize = 16 * 1024;
-/// How long a quick operation may take. This allows for a round trip around the world. If bandwidth
-/// is the limit instead, a window that is 16 times as wide still drains before a batch times out.
+/// How long a quick operation may take. This allows for a round trip around the world.
 const QUICK_DURATION_MAX: Duration = Duration::from_millis(400);
 
 /// The capacity that all of a node's windows share for their keys beyond [`NARROW_WINDOW_KEYS`].
@@ -26,21 +25,32 @@ impl WindowCapacity {
         Self(Semaphore::new(keys))
     }
 
-    /// Opens a window that may widen to `keys_max`.
-    pub(super) fn open(&self, keys_max: usize) -> Window<'_> {
-        Window { capacity: &self.0, keys_max, narrow_keys: 0, extra_keys: 0, streak: 0 }
+    /// Opens a window that may widen to `keys_max`. Its operations may share a deadline.
+    pub(super) fn open(&self, keys_max: usize, deadline: Option<Instant>) -> Window<'_> {
+        Window {
+            capacity: &self.0,
+            keys_max,
+            deadline,
+            narrow_keys: 0,
+            extra_keys: 0,
+            streak: 0,
+            last_duration: Duration::ZERO,
+        }
     }
 }
 
 pub(super) struct Window<'a> {
     capacity: &'a Semaphore,
     keys_max: usize,
+    deadline: Option<Instant>,
     /// The keys in flight that fit into the narrow window.
     narrow_keys: usize,
     /// The keys in flight that use the shared capacity.
     extra_keys: usize,
     /// How many operations in a row have been light and quick.
     streak: usize,
+    /// How long the last operation took.
+    last_duration: Duration,
 }
 
 /// An operation's place in a window.
@@ -71,12 +81,20 @@ impl<'a> Window<'a> {
         }
 
         let is_wide = self.streak >= NARROW_WINDOW_KEYS && expected == Weight::Light;
-        if !is_wide || self.narrow_keys + self.extra_keys >= self.keys_max {
+        let width = self.narrow_keys + self.extra_keys + 1;
+        if !is_wide || width > self.keys_max || !self.drains_in_time(width) {
             return None;
         }
         let permit = self.capacity.try_acquire().ok()?;
         self.extra_keys += 1;
         Some(Ticket { started_at: Instant::now(), extra_permit: Some(permit) })
+    }
+
+    /// Whether this many operations meet the deadline, even if they have to share the bandwidth that
+    /// a narrow window already uses up.
+    fn drains_in_time(&self, width: usize) -> bool {
+        let waves = width.div_ceil(NARROW_WINDOW_KEYS) as u32;
+        self.deadline.is_none_or(|deadline| Instant::now() + self.last_duration * waves <= deadline)
     }
 
     pub(super) fn finish(&mut self, ticket: Ticket<'a>, actual: Weight) {
@@ -85,7 +103,8 @@ impl<'a> Window<'a> {
             None => self.narrow_keys -= 1,
         }
 
-        let was_quick = ticket.started_at.elapsed() <= QUICK_DURATION_MAX;
+        self.last_duration = ticket.started_at.elapsed();
+        let was_quick = self.last_duration <= QUICK_DURATION_MAX;
         self.streak = if was_quick && actual == Weight::Light { self.streak + 1 } else { 0 };
     }
 }
@@ -114,7 +133,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn window_is_wide_only_after_light_and_quick_operations() {
         let capacity = WindowCapacity::new(1024);
-        let window = &mut capacity.open(1000);
+        let window = &mut capacity.open(1000, None);
 
         assert_eq!(wave(window, 3000, Weight::Light).await, NARROW_WINDOW_KEYS);
         assert_eq!(wave(window, 230, Weight::Light).await, NARROW_WINDOW_KEYS);
@@ -124,10 +143,19 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn window_is_no_wider_than_a_narrow_link_can_drain_by_the_deadline() {
+        let capacity = WindowCapacity::new(1024);
+        let window = &mut capacity.open(1000, Some(Instant::now() + Duration::from_millis(1300)));
+
+        assert_eq!(wave(window, 300, Weight::Light).await, NARROW_WINDOW_KEYS);
+        assert_eq!(fill(window, Weight::Light).len(), 3 * NARROW_WINDOW_KEYS);
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn windows_share_the_capacity_while_they_use_it() {
         let capacity = WindowCapacity::new(100);
-        let mut first = capacity.open(NARROW_WINDOW_KEYS + 80);
-        let mut second = capacity.open(1000);
+        let mut first = capacity.open(NARROW_WINDOW_KEYS + 80, None);
+        let mut second = capacity.open(1000, None);
         wave(&mut first, 1, Weight::Light).await;
         wave(&mut second, 1, Weight::Light).await;
 

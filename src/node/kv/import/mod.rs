@@ -157,11 +157,12 @@ impl Node {
         options: Options,
         mut on_result: impl FnMut(ImportLine, LineResult),
     ) -> Result<(), ImportError<E>> {
-        let window = self.window_capacity.open(match options.new_writes {
+        let keys_max = match options.new_writes {
             WriteMode::Quorum | WriteMode::Linearizable => WIDE_WINDOW_KEYS,
             // Each of these lines runs Paxos.
             WriteMode::IfAbsent => NARROW_WINDOW_KEYS,
-        });
+        };
+        let window = self.window_capacity.open(keys_max, None);
 
         let write_line = |line: ImportLine| -> BoxFuture<'_, FinishedLine> {
             Box::pin(async move {
