@@ -21,6 +21,7 @@ use super::options::{DevPanel, Options};
 use super::request::key::key_from_path;
 use super::server::accept::LostResponse;
 use super::server::audit::redact_token;
+use super::server::hosts::is_loopback_name;
 use super::server::sites::{is_from_other_site, is_safe_method};
 use crate::rest::problem::A3_CLUSTER;
 
@@ -87,7 +88,7 @@ impl ConsoleProbe {
 
         let origin = request.headers().get(ORIGIN)?;
         let page = Uri::try_from(origin.as_bytes()).ok()?;
-        matches!(page.host()?, "localhost" | "127.0.0.1").then(|| Self { origin: origin.clone() })
+        is_loopback_name(page.host()?).then(|| Self { origin: origin.clone() })
     }
 
     /// Adds the cluster's ID to the response, and lets the page read it.

@@ -36,13 +36,20 @@ pub(super) fn request_authority<B>(request: &Request<B>) -> Option<&str> {
 /// Whether a request both uses a loopback host name and arrived on a loopback address, which only
 /// clients on this machine can reach.
 pub(in crate::http) fn is_on_loopback<B>(request: &Request<B>) -> bool {
-    let is_loopback = |ip: IpAddr| ip.to_canonical().is_loopback();
     let host = request_authority(request).map_or("", |authority| split_authority(authority).0);
-    let has_loopback_name = host.eq_ignore_ascii_case("localhost")
-        || host.trim_matches(['[', ']']).parse().is_ok_and(is_loopback);
-    has_loopback_name
+    is_loopback_name(host)
         && ConnectionAddresses::from_request(request)
             .is_some_and(|address| is_loopback(address.local.ip()))
+}
+
+/// Whether a URL's host is `localhost` or a loopback address.
+pub(in crate::http) fn is_loopback_name(host: &str) -> bool {
+    host.eq_ignore_ascii_case("localhost")
+        || host.trim_matches(['[', ']']).parse().is_ok_and(is_loopback)
+}
+
+fn is_loopback(ip: IpAddr) -> bool {
+    ip.to_canonical().is_loopback()
 }
 
 /// Validates the request's host. HTTP/1.1 requires exactly one `Host` header, whereas HTTP/2 may
@@ -102,7 +109,7 @@ impl HostAllowlist {
         let (host, port) = split_authority(authority);
         let is_local = |address: SocketAddr| {
             let is_proxied = address.port() != port && PROXY_PORTS.contains(&port);
-            address.ip().to_canonical().is_loopback() && !is_proxied
+            is_loopback(address.ip()) && !is_proxied
         };
         let is_checked = self.is_strict || local.is_some_and(is_local);
         (is_checked && !self.is_known(host)).then_some(host)
