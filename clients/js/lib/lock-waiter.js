@@ -4,6 +4,9 @@
 // race. The more of them take part, the slower their attempts become. So after a slow attempt, a
 // waiter stops polling for a while, and backs off between attempts instead.
 //
+// A waiter that does not poll can win only while the lock is free. So those that do poll hesitate
+// after a release, for a small share of the time that the lock was held.
+//
 // Each pause ends with an attempt, even if the lock was not seen to be free. Otherwise, a waiter
 // could never win against a holder that takes the lock again right after releasing it.
 "use strict";
@@ -19,6 +22,9 @@ const POLL_DURATION = 0.5;
 // The shortest long poll that a node accepts.
 const POLL_DURATION_MIN = 0.05;
 const SHORT_PAUSE_MAX = 0.05;
+const HESITATION_SHARE_MAX = 0.1;
+// This is the longest backoff, so any waiter then has a fair chance.
+const HESITATION_MAX = 0.3;
 // Up to this duration, a race leaves the lock idle for less time than backing off would.
 const FAST_ATTEMPT_MAX = 0.05;
 // The cooldown after a slower attempt is random, and up to this many times as long as the excess.
@@ -34,6 +40,8 @@ class LockWaiter {
   #signal;
   #attempts = 0;
   #cooldownEndsAt = 0;
+  /** The lock's version, and when an attempt first reported it. */
+  #holder = { version: "", seenAt: 0 };
 
   /**
    * @param {Transport} transport
@@ -58,15 +66,25 @@ class LockWaiter {
     this.#coolDown(cooldownAfter(attemptDuration));
 
     const version = response?.status === 412 && response.headers["a3-version"];
+    if (version && version !== this.#holder.version) this.#holder = { version, seenAt: now() };
+
     const mayPoll = version && now() >= this.#cooldownEndsAt;
     const status = mayPoll ? await this.#poll(version, response.node) : undefined;
     if (status === 503) this.#coolDown(OVERLOAD_COOLDOWN);
 
-    if (status === 200 || status === 304) {
-      await sleep(Math.min(Math.random() * SHORT_PAUSE_MAX, this.#remaining), this.#signal);
-    } else if (status !== 404) {
+    if (status === 404) {
+      const heldFor = now() - this.#holder.seenAt;
+      await this.#pause(Math.min(HESITATION_SHARE_MAX * heldFor, HESITATION_MAX));
+    } else if (status === 200 || status === 304) {
+      await this.#pause(SHORT_PAUSE_MAX);
+    } else {
       await backoff(attempt, this.#signal, this.#remaining);
     }
+  }
+
+  /** @param {number} secondsMax */
+  #pause(secondsMax) {
+    return sleep(Math.min(Math.random() * secondsMax, this.#remaining), this.#signal);
   }
 
   get #remaining() {

@@ -63,6 +63,26 @@ test("a waiter does not poll while its attempts are slow", async (t) => {
   assert.deepEqual(await pollsOf(t, 4, 404, 100), []);
 });
 
+test("a waiter hesitates after the release of a lock that was held for long", async (t) => {
+  t.mock.method(Math, "random", () => 0);
+  let releasedAt;
+  let attemptedAt;
+  const address = await serve(t, async (request, response) => {
+    if (request.method === "GET") {
+      await sleep(400);
+      Math.random.mock.mockImplementation(() => 1);
+      releasedAt = performance.now();
+      return response.writeHead(404).end();
+    }
+    if (releasedAt) attemptedAt ??= performance.now();
+    response.writeHead(releasedAt ? 200 : 412, { "A3-Version": "1-1-1" }).end();
+  });
+
+  await connect(address, { timeout: 30 }).lock("report", () => {});
+
+  assert.ok(attemptedAt - releasedAt >= 35, `it tried after ${attemptedAt - releasedAt} ms`);
+});
+
 test("a waiter stops polling after a node has refused a poll", async (t) => {
   t.mock.method(Math, "random", () => 0);
 

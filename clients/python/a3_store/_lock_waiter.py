@@ -4,6 +4,9 @@ A long poll reports a release at once, but to every waiter, and all except one t
 The more of them take part, the slower their attempts become. So after a slow attempt, a waiter
 stops polling for a while, and backs off between attempts instead.
 
+A waiter that does not poll can win only while the lock is free. So those that do poll hesitate after
+a release, for a small share of the time that the lock was held.
+
 Each pause ends with an attempt, even if the lock was not seen to be free. Otherwise, a waiter could
 never win against a holder that takes the lock again right after releasing it.
 """
@@ -22,6 +25,9 @@ POLL_DURATION = 0.5
 # The shortest long poll that a node accepts.
 POLL_DURATION_MIN = 0.05
 SHORT_PAUSE_MAX = 0.05
+HESITATION_SHARE_MAX = 0.1
+# This is the longest backoff, so any waiter then has a fair chance.
+HESITATION_MAX = 0.3
 # Up to this duration, a race leaves the lock idle for less time than backing off would.
 FAST_ATTEMPT_MAX = 0.05
 # The cooldown after a slower attempt is random, and up to this many times as long as the excess.
@@ -47,6 +53,9 @@ class LockWaiter:
 
         self.attempts = 0
         self._cooldown_ends_at = 0.0
+        self._version: str | None = None
+        self._version_seen_at = 0.0
+        """When an attempt first reported the lock's current version."""
 
     async def wait(self, refusal: Refusal | None, attempt_duration: float) -> None:
         """Returns when the next attempt is due. `refusal` is None if the last one failed."""
@@ -54,16 +63,22 @@ class LockWaiter:
         self.attempts += 1
         self._cool_down(_cooldown_after(attempt_duration))
 
+        if refusal and refusal.version != self._version:
+            self._version = refusal.version
+            self._version_seen_at = monotonic()
+
         status = None
         if refusal and monotonic() >= self._cooldown_ends_at:
             status = await self._poll(refusal)
         if status == 503:
             self._cool_down(OVERLOAD_COOLDOWN)
 
-        if status in (200, 304):
-            await self._sleep(random.uniform(0, SHORT_PAUSE_MAX))
-        elif status != 404:
-            await self._sleep(delay)
+        if status == 404:
+            held_for = monotonic() - self._version_seen_at
+            delay = random.uniform(0, min(HESITATION_SHARE_MAX * held_for, HESITATION_MAX))
+        elif status in (200, 304):
+            delay = random.uniform(0, SHORT_PAUSE_MAX)
+        await self._sleep(delay)
 
     async def _poll(self, refusal: Refusal) -> int | None:
         seconds = max(min(POLL_DURATION, self._deadline - monotonic()), POLL_DURATION_MIN)

@@ -97,4 +97,4 @@ def test_lock_waiter_stops_polling_after_a_503(store: Store, key: str, monkeypat
     with pytest.raises(TimeoutError), store.lock(key, wait=3):
         pass
 
-    assert long_poll.call_count <= 1
+    assert long_poll.call_count == 1
