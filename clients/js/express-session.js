@@ -108,7 +108,7 @@ class SessionStore extends session.Store {
       const key = this.#key(id);
       const ttl = this.#ttlOf(data);
       let entry = await this.#store.get(key);
-      if (!entry || Math.abs(ttl - this.#remainingTtl(entry)) < ttl * TOUCH_CHANGE_MIN) return;
+      if (!entry || this.#needsNoTouch(entry, ttl)) return;
 
       if (now() >= this.#skipTouchUntil) {
         try {
@@ -174,12 +174,23 @@ class SessionStore extends session.Store {
     return `${this.#key(id)}/ended`;
   }
 
+  /** Expiry times follow the cluster's clock. It is undefined if the client is wrapped. */
+  get #clock() {
+    return transports.get(this.#store)?.link.clock;
+  }
+
   /**
-   * Expiry times follow the cluster's clock, which is only unknown if the client is wrapped.
    * @param {import("./index.js").Entry} entry
+   * @param {number} ttl
    */
+  #needsNoTouch(entry, ttl) {
+    const change = Math.abs(ttl - this.#remainingTtl(entry));
+    return this.#clock?.isLearned && change < ttl * TOUCH_CHANGE_MIN;
+  }
+
+  /** @param {import("./index.js").Entry} entry */
   #remainingTtl({ expiresAt }) {
-    const time = transports.get(this.#store)?.link.clock.time ?? Date.now() / 1000;
+    const time = this.#clock?.time ?? Date.now() / 1000;
     return Number(expiresAt ?? Infinity) / 1000 - time;
   }
 

@@ -14,6 +14,8 @@ const DEADLINE_MARGIN = 0.25;
  * An estimate of the cluster's time. It lags by the response time, so deadlines are never too late.
  */
 class ClusterClock {
+  /** Until a node has answered a write, the estimate is this machine's time. */
+  isLearned = false;
   #offset = Math.max(Date.now(), 0) / 1000 - now();
 
   /** Seconds since 1970. */
@@ -24,7 +26,10 @@ class ClusterClock {
   /** @param {Record<string, string | undefined>} headers */
   learn(headers) {
     const time = Number(headers["a3-time"]);
-    if (time > 0) this.#offset = time / 1000 - now();
+    if (!(time > 0)) return;
+
+    this.#offset = time / 1000 - now();
+    this.isLearned = true;
   }
 
   /**

@@ -9,12 +9,14 @@ const check = require("./check.js");
 const { ConditionFailed, isTransient } = require("./errors.js");
 const { batch, didNotFit } = require("./many.js");
 const rest = require("./rest.js");
+const { attemptTimeoutOf } = require("./retries.js");
 const { transports } = require("./transport.js");
 
 /** @import { Store } from "./store.js" */
 /** @import { SendOptions, Transport } from "./transport.js" */
 /**
  * @typedef {object} Call
+ * @property {string} key
  * @property {() => Promise<any>} alone Makes the call in a request of its own.
  * @property {(transport: Transport) => {op: string, key: string}} operation
  * @property {(result: any) => any} decode Turns the operation's result into that of the call.
@@ -23,6 +25,9 @@ const { transports } = require("./transport.js");
 
 // A longer value gains nothing from a batch, and would delay the other calls.
 const VALUE_LENGTH_MAX = 64 * 1024;
+// The share of an attempt that the node gets. On a slow disk, a call needs about as much time in a
+// batch as it would have had alone.
+const NODE_TIME_SHARE = 0.9;
 
 /** The calls of one kind that are waiting to be sent. */
 class Queue {
@@ -43,7 +48,8 @@ class Queue {
   /** @param {Call} call */
   add(call) {
     const transport = this.#transport;
-    if (!transport) return call.alone();
+    // A batch would wait for as long as any of its keys is held.
+    if (!transport || transport.link.heldWrites.isHeld(call.key)) return call.alone();
 
     // Unlike `queueMicrotask`, a promise is not replaced by a test's fake timers.
     if (!this.#calls.length) void Promise.resolve().then(() => this.#send(transport));
@@ -71,7 +77,7 @@ class Queue {
     try {
       if (calls.length > 1) {
         const operations = calls.map((call) => call.operation(transport));
-        await batch(transport, operations, this.#sendOptions, { onResult, onError });
+        await batch(transport, operations, this.#batchOptions(transport), { onResult, onError });
       }
     } catch (error) {
       if (isTransient(error) || Object(error).code === "closed") {
@@ -83,6 +89,16 @@ class Queue {
     // One key may have made the whole batch invalid, or a read did not fit into the response. None
     // of these calls has been applied, so they can take new idempotency keys.
     for (const call of unfinished) call.alone().then(call.resolve, call.reject);
+  }
+
+  /** @param {Transport} transport */
+  #batchOptions({ link, timeout, attemptTimeout }) {
+    const seconds = attemptTimeoutOf(
+      link.nodes,
+      this.#sendOptions?.timeout ?? timeout,
+      attemptTimeout,
+    );
+    return { ...this.#sendOptions, nodeTimeout: NODE_TIME_SHARE * seconds };
   }
 }
 
@@ -96,7 +112,7 @@ class GatheredCalls {
 
   /**
    * @param {Store} store
-   * @param {number} conditionalTimeout How many seconds `deleteIfExists` may take at most.
+   * @param {number} conditionalTimeout The timeout of `deleteIfExists`, in seconds.
    */
   constructor(store, conditionalTimeout = Infinity) {
     const transport = transports.get(store);
@@ -114,6 +130,7 @@ class GatheredCalls {
    */
   exists(key) {
     return this.#reads.add({
+      key,
       alone: () => this.#store.exists(key),
       operation: ({ consistency }) => operation("get", key, { consistency, if_none_match: "*" }),
       decode: ({ status }) => status === 200 || status === 304,
@@ -131,6 +148,7 @@ class GatheredCalls {
     if (value?.length > VALUE_LENGTH_MAX) return alone();
 
     return this.#writes.add({
+      key,
       alone,
       operation: ({ consistency }) => ({
         ...rest.putOperation(key, value, options),
@@ -146,6 +164,7 @@ class GatheredCalls {
    */
   delete(key) {
     return this.#writes.add({
+      key,
       alone: () => this.#store.delete(key),
       operation: ({ consistency }) => operation("delete", key, rest.levelOfWrite({}, consistency)),
       decode: () => undefined,
@@ -160,6 +179,7 @@ class GatheredCalls {
   deleteIfExists(key) {
     const options = { ifExists: true, timeout: this.#conditionalTimeout };
     return this.#conditionalDeletes.add({
+      key,
       alone: () => this.#store.delete(key, options).then(() => true, falseIfConditionFailed),
       operation: ({ consistency }) =>
         operation("delete", key, { if_match: "*", ...rest.levelOfWrite(options, consistency) }),

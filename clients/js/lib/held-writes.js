@@ -89,6 +89,14 @@ class HeldWrites {
   }
 
   /**
+   * Whether a write of this key would have to wait.
+   * @param {string} key
+   */
+  isHeld(key) {
+    return this.#queues.has(key) || (this.#heldUntil.get(key) ?? 0) > now();
+  }
+
+  /**
    * Returns a ticket if a write of these keys has to wait. The caller must pass it to `leave`.
    * @param {string[]} keys
    * @param {string} [blindMethod]

@@ -18,6 +18,8 @@ const { folderOf } = require("./value-sizes.js");
  */
 
 const KEYS_MAX = 1000;
+// The longest timeout that a node accepts, in seconds.
+const NODE_TIMEOUT_MAX = 60;
 // A node accepts batches of 16 MiB, but a smaller one can finish within a single attempt.
 const LENGTH_MAX = 2 * 2 ** 20;
 // After a slow attempt, little time is left and TCP starts over on a new connection. So the page
@@ -44,7 +46,7 @@ const errorOf = ({ status, problem }) => rest.errorOfProblem(status, problem);
  * an operation succeeds.
  * @param {Transport} transport
  * @param {{op: string, key: string}[]} operations
- * @param {SendOptions} [sendOptions]
+ * @param {SendOptions & {nodeTimeout?: number}} [sendOptions]
  * @param {Listener} [listener] With a listener, an operation's permanent error does not stop the
  *   others.
  * @returns {Promise<any[]>}
@@ -57,7 +59,11 @@ async function batch(transport, operations, sendOptions, listener) {
 
   // Give the node a shorter timeout, so that partial results arrive before we give up.
   const timeout = sendOptions?.timeout ?? transport.timeout;
-  const nodeTimeout = (Math.min(transport.attemptTimeout, timeout / 2, 60) * 2) / 3;
+  const attemptTimeout = Math.min(transport.attemptTimeout, timeout / 2, NODE_TIMEOUT_MAX);
+  const nodeTimeout = Math.min(
+    sendOptions?.nodeTimeout ?? (attemptTimeout * 2) / 3,
+    NODE_TIMEOUT_MAX,
+  );
   const path = rest.target("/batch", { timeout: rest.duration(Math.max(nodeTimeout, 0.05)) });
 
   /** @type {any[]} */

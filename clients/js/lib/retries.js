@@ -145,7 +145,7 @@ class Attempts {
     this.#nodes = nodes;
     this.#timeout = timeout;
     this.#deadline = now + timeout;
-    this.#attemptTimeout = Math.min(attemptTimeout, nodes.count > 1 ? timeout / 2 : timeout);
+    this.#attemptTimeout = attemptTimeoutOf(nodes, timeout, attemptTimeout);
     this.#failFast = failFast;
 
     // A route may lead to an unresponsive node, so use it only if there is time left to retry.
@@ -253,4 +253,14 @@ class Attempts {
   }
 }
 
-module.exports = { Attempts, Nodes };
+/**
+ * Returns how many seconds of a request's timeout one attempt may use.
+ * @param {Nodes} nodes
+ * @param {number} timeout
+ * @param {number} attemptTimeout
+ */
+function attemptTimeoutOf(nodes, timeout, attemptTimeout) {
+  return Math.min(attemptTimeout, nodes.count > 1 ? timeout / 2 : timeout);
+}
+
+module.exports = { Attempts, Nodes, attemptTimeoutOf };

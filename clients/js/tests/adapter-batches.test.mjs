@@ -109,13 +109,29 @@ test("hasMany asks again for a key that did not fit into the response", async (t
   assert.deepEqual(await new KeyvStore({ store }).hasMany(["large", "absent"]), [true, false]);
 });
 
-test("a batch of conditional deletes gives the node less time than its attempt has", async (t) => {
+test("a batch of conditional deletes gives the node almost all the time of its attempt", async (t) => {
   const { store, requests } = await faked(t, () => ({ status: 200 }));
   const adapter = new KeyvStore({ store });
 
   await Promise.all([adapter.delete("a"), adapter.delete("b")]);
 
-  assert.match(requests.find(({ ops }) => ops[0].if_match).url, /timeout=(1s|1000ms)$/);
+  assert.match(requests.find(({ ops }) => ops[0].if_match).url, /timeout=1350ms$/);
+});
+
+test("a held key does not delay the calls that start with it", async (t) => {
+  const batches = [];
+  let attempts = 0;
+  const address = await serve(t, async (request, response) => {
+    if (!attempts++) return response.destroy();
+    if (request.url.startsWith("/batch")) batches.push((await json(request)).ops.map(({ key }) => key));
+    response.writeHead(403, { "Content-Type": "application/problem+json" }).end('{"code":"forbidden"}');
+  });
+  const adapter = new KeyvStore({ store: connect(address, { timeout: 30, onWarning() {} }) });
+  await assert.rejects(adapter.set("held", "1"), { mayBeApplied: true });
+
+  await Promise.allSettled(["held", "a", "b"].map((key) => adapter.set(key, "1")));
+
+  assert.deepEqual(batches, [["keyv//a", "keyv//b"]]);
 });
 
 test("a write with an unknown outcome keeps its idempotency key when another write is refused", async (t) => {
@@ -143,13 +159,18 @@ test("a write that is refused after an unknown outcome may have been applied", a
 });
 
 test("a touch is not skipped because the application's clock is behind", async (t) => {
-  const { store, methods } = await observed(t);
-  const sessions = new SessionStore({ store, prefix: "skew/", ttl: 3600 });
-  await sessions.set("id", lasting(10));
-
+  const options = { prefix: "skew/", ttl: 3600 };
+  const writer = await observed(t);
   const { now } = Date;
-  t.mock.method(Date, "now", () => now() - 50 * 60_000);
-  await sessions.touch("id", {});
 
-  assert.ok(methods.includes("PATCH"));
+  for (const hasWritten of [true, false]) {
+    await new SessionStore({ store: writer.store, ...options }).set("id", lasting(10));
+    const clock = t.mock.method(Date, "now", () => now() - 50 * 60_000);
+    const { store, methods } = hasWritten ? writer : await observed(t);
+
+    await new SessionStore({ store, ...options }).touch("id", {});
+
+    clock.mock.restore();
+    assert.ok(methods.includes("PATCH"), `hasWritten: ${hasWritten}`);
+  }
 });
