@@ -111,8 +111,7 @@ async fn revocation_stops_an_import_whose_body_has_been_read() {
     };
     let (response, ()) = tokio::join!(importer.request("POST", "/import", &lines), revoke);
 
-    assert_eq!(response.status, 401);
-    assert_eq!(response.json()["outcome"], "unknown");
+    assert_eq!(response.problem(401, "needs-token")["outcome"], "unknown");
 }
 
 #[tokio::test]
