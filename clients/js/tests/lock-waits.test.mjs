@@ -83,6 +83,24 @@ test("a waiter hesitates after the release of a lock that was held for long", as
   assert.ok(attemptedAt - releasedAt >= 35, `it tried after ${attemptedAt - releasedAt} ms`);
 });
 
+test("a waiter stops hesitating once it has lost two races", async (t) => {
+  // After the third release, any hesitation would last until the end of the wait.
+  let releases = 0;
+  t.mock.method(Math, "random", () => (releases < 3 ? 0 : Infinity));
+  const address = await serve(t, (request, response) => {
+    if (request.method === "GET") {
+      releases++;
+      return response.writeHead(404).end();
+    }
+    response.writeHead(releases < 3 ? 412 : 200, { "A3-Version": `1-1-${releases}` }).end();
+  });
+  const waitEndsAt = performance.now() + 20_000;
+
+  const acquiredAt = await connect(address, { timeout: 30 }).lock("report", () => performance.now(), { wait: 21 });
+
+  assert.ok(acquiredAt < waitEndsAt);
+});
+
 test("a waiter stops polling after a node has refused a poll", async (t) => {
   t.mock.method(Math, "random", () => 0);
 

@@ -5,7 +5,8 @@ The more of them take part, the slower their attempts become. So after a slow at
 stops polling for a while, and backs off between attempts instead.
 
 A waiter that does not poll can win only while the lock is free. So those that do poll hesitate after
-a release, for a small share of the time that the lock was held.
+a release, for a small share of the time that the lock was held. They do so only for the first
+releases, because a holder that takes the lock again right away would always be faster.
 
 Each pause ends with an attempt, even if the lock was not seen to be free. Otherwise, a waiter could
 never win against a holder that takes the lock again right after releasing it.
@@ -28,6 +29,7 @@ SHORT_PAUSE_MAX = 0.05
 HESITATION_SHARE_MAX = 0.1
 # This is the longest backoff, so any waiter then has a fair chance.
 HESITATION_MAX = 0.3
+RELEASES_WITH_HESITATION = 2
 # Up to this duration, a race leaves the lock idle for less time than backing off would.
 FAST_ATTEMPT_MAX = 0.05
 # The cooldown after a slower attempt is random, and up to this many times as long as the excess.
@@ -52,6 +54,7 @@ class LockWaiter:
         self._stop = stop
 
         self.attempts = 0
+        self._releases_seen = 0
         self._cooldown_ends_at = 0.0
         self._version: str | None = None
         self._version_seen_at = 0.0
@@ -74,11 +77,15 @@ class LockWaiter:
             self._cool_down(OVERLOAD_COOLDOWN)
 
         if status == 404:
-            held_for = monotonic() - self._version_seen_at
-            delay = random.uniform(0, min(HESITATION_SHARE_MAX * held_for, HESITATION_MAX))
+            self._releases_seen += 1
+            delay = self._hesitation() if self._releases_seen <= RELEASES_WITH_HESITATION else 0
         elif status in (200, 304):
             delay = random.uniform(0, SHORT_PAUSE_MAX)
         await self._sleep(delay)
+
+    def _hesitation(self) -> float:
+        held_for = monotonic() - self._version_seen_at
+        return random.uniform(0, min(HESITATION_SHARE_MAX * held_for, HESITATION_MAX))
 
     async def _poll(self, refusal: Refusal) -> int | None:
         seconds = max(min(POLL_DURATION, self._deadline - monotonic()), POLL_DURATION_MIN)

@@ -1,5 +1,6 @@
 """The requests behind lock waits and reads of large values."""
 
+import asyncio
 import os
 import random
 from collections.abc import Callable
@@ -12,6 +13,7 @@ from both import until
 
 from a3_store import Store, _lock_waiter
 from a3_store._aiohttp import AsyncIo
+from a3_store._io import Signal
 from a3_store._requests import Request
 from a3_store._transport import Transport
 from a3_store._urllib3 import BlockingIo
@@ -86,6 +88,25 @@ def test_lock_waiter_does_not_poll_while_attempts_are_slow(
         pass
 
     assert {request.method for request in sent} == {"PUT"}
+
+
+def test_lock_waiter_hesitates_only_after_the_first_two_releases(monkeypatch: pytest.MonkeyPatch) -> None:
+    clock = mock.Mock(return_value=0)
+    monkeypatch.setattr(_lock_waiter, "monotonic", clock)
+    monkeypatch.setattr(random, "uniform", lambda _low, high: high)
+
+    def release_after_a_second(*_arguments: Any) -> int:
+        clock.return_value += 1
+        return 404
+
+    transport = mock.AsyncMock()
+    transport.long_poll.side_effect = release_after_a_second
+    waiter = _lock_waiter.LockWaiter(transport, "report", deadline=60, stop=Signal())
+
+    for holder in range(4):
+        asyncio.run(waiter.wait(_lock_waiter.Refusal(f"1-1-{holder}", node=0), attempt_duration=0))
+
+    assert [call.kwargs["timeout"] for call in transport.io.wait.call_args_list] == [0.1, 0.1, 0, 0]
 
 
 @pytest.mark.usefixtures("fast_attempts")
