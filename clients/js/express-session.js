@@ -174,7 +174,7 @@ class SessionStore extends session.Store {
     return `${this.#key(id)}/ended`;
   }
 
-  /** Expiry times follow the cluster's clock. It is undefined if the client is wrapped. */
+  /** The cluster's clock, which expiry times follow. A wrapped client does not expose it. */
   get #clock() {
     return transports.get(this.#store)?.link.clock;
   }
