@@ -67,15 +67,18 @@ def check_toolchain(target: str) -> None:
     sys.exit(77)
 
 
-def compile_for(target: str | None) -> pathlib.Path:
-    variables = {"MACOSX_DEPLOYMENT_TARGET": f"{MACOS}.0"} if IS_MAC else {}
+def compile_for(target: str | None, profile: str = "release", **variables: str) -> pathlib.Path:
+    if IS_MAC:
+        variables["MACOSX_DEPLOYMENT_TARGET"] = f"{MACOS}.0"
     if target:  # The `strip` of this machine may not know the target.
         variables["CARGO_PROFILE_RELEASE_STRIP"] = "symbols"
+
+    options = ("--profile", profile, "--locked")
     if target and "linux" in target:
-        cargo_with_zig("zigbuild", "--release", "--locked", "--target", target.replace("-gnu", f"-gnu.2.{GLIBC_MINOR}"), **variables)
+        cargo_with_zig("zigbuild", *options, "--target", target.replace("-gnu", f"-gnu.2.{GLIBC_MINOR}"), **variables)
     else:
-        run("cargo", "build", "--release", "--locked", *(["--target", target] if target else []), **variables)
-    return BUILT / (target or "") / "release" / "a3"
+        run("cargo", "build", *options, *(["--target", target] if target else []), **variables)
+    return BUILT / (target or "") / profile / "a3"
 
 
 class Program:

@@ -22,7 +22,7 @@ jobs:
           - { target: aarch64-unknown-linux-musl, runner: ubuntu-24.04-arm, kinds: archive }
           - { target: aarch64-apple-darwin, runner: macos-15, kinds: wheel npm archive }
     runs-on: ${{ matrix.runner }}
-    timeout-minutes: 60
+    timeout-minutes: 120
     env:
       TARGET: ${{ matrix.target }}
       OUT: ${{ github.workspace }}/target/package/${{ matrix.target }}
@@ -42,12 +42,18 @@ jobs:
         run: packaging/set-version --check "${GITHUB_REF_NAME#v}"
       - name: Install Rust
         if: matrix.target != 'any'
-        run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --target "$TARGET"
+        run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --target "$TARGET" --component llvm-tools
+      - name: Build with profile-guided optimization
+        if: endsWith(matrix.target, '-linux-gnu')
+        run: |
+          program=$(packaging/optimize)
+          echo "A3_BINARY=$program" >> "$GITHUB_ENV"
       - run: packaging/build ${{ matrix.kinds }} --target "$TARGET"
       - name: Try the wheel and the npm packages
         if: matrix.target != 'any' && contains(matrix.kinds, 'wheel')
         working-directory: ${{ runner.temp }}
         run: |
+          unset A3_BINARY # The packages must find their own program.
           python -m venv venv
           venv/bin/pip install "$OUT"/*.whl
           venv/bin/a3-store dev -- venv/bin/a3 smoke
