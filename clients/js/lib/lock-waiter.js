@@ -5,13 +5,15 @@
 // waiter stops polling for a while, and backs off between attempts instead.
 //
 // A waiter that does not poll can win only while the lock is free. So those that do poll hesitate
-// after a release, for a small share of the time that the lock was held. They do so only for the
-// first releases, because a holder that takes the lock again right away would always be faster.
+// after a release, for a small share of the time that the lock was held. They do so only after half
+// of the releases, because a holder that takes the lock again right away would otherwise always be
+// faster.
 //
 // Each pause ends with an attempt, even if the lock was not seen to be free. Otherwise, a waiter
 // could never win against a holder that takes the lock again right after releasing it.
 "use strict";
 
+const { toBytes } = require("./platform.js");
 const rest = require("./rest.js");
 const { now, backoff, sleep } = require("./time.js");
 
@@ -26,7 +28,6 @@ const SHORT_PAUSE_MAX = 0.05;
 const HESITATION_SHARE_MAX = 0.1;
 // This is the longest backoff, so any waiter then has a fair chance.
 const HESITATION_MAX = 0.3;
-const RELEASES_WITH_HESITATION = 2;
 // Up to this duration, a race leaves the lock idle for less time than backing off would.
 const FAST_ATTEMPT_MAX = 0.05;
 // The cooldown after a slower attempt is random, and up to this many times as long as the excess.
@@ -41,7 +42,6 @@ class LockWaiter {
   #deadline;
   #signal;
   #attempts = 0;
-  #releasesSeen = 0;
   #cooldownEndsAt = 0;
   /** The lock's version, and when an attempt first reported it. */
   #holder = { version: "", seenAt: 0 };
@@ -76,8 +76,7 @@ class LockWaiter {
     if (status === 503) this.#coolDown(OVERLOAD_COOLDOWN);
 
     if (status === 404) {
-      this.#releasesSeen++;
-      if (this.#releasesSeen <= RELEASES_WITH_HESITATION) await this.#hesitate();
+      if (callsForHesitation(this.#holder.version)) await this.#hesitate();
     } else if (status === 200 || status === 304) {
       await this.#pause(SHORT_PAUSE_MAX);
     } else {
@@ -113,6 +112,16 @@ class LockWaiter {
   #coolDown(seconds) {
     this.#cooldownEndsAt = Math.max(this.#cooldownEndsAt, now() + seconds);
   }
+}
+
+/**
+ * A coin toss that all waiters share, in both packages. One that did not hesitate would take the
+ * lock at once.
+ * @param {string} releasedVersion
+ */
+function callsForHesitation(releasedVersion) {
+  const checksum = toBytes(releasedVersion).reduce((sum, byte) => sum + byte, 0);
+  return checksum % 2 === 1;
 }
 
 /** @param {number} attemptDuration */

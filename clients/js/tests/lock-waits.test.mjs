@@ -83,16 +83,16 @@ test("a waiter hesitates after the release of a lock that was held for long", as
   assert.ok(attemptedAt - releasedAt >= 35, `it tried after ${attemptedAt - releasedAt} ms`);
 });
 
-test("a waiter stops hesitating once it has lost two races", async (t) => {
-  // After the third release, any hesitation would last until the end of the wait.
-  let releases = 0;
-  t.mock.method(Math, "random", () => (releases < 3 ? 0 : Infinity));
+test("a waiter does not hesitate after the release of a version with an even checksum", async (t) => {
+  // After the release, any hesitation would last until the end of the wait.
+  let isReleased = false;
+  t.mock.method(Math, "random", () => (isReleased ? Infinity : 0));
   const address = await serve(t, (request, response) => {
     if (request.method === "GET") {
-      releases++;
+      isReleased = true;
       return response.writeHead(404).end();
     }
-    response.writeHead(releases < 3 ? 412 : 200, { "A3-Version": `1-1-${releases}` }).end();
+    response.writeHead(isReleased ? 200 : 412, { "A3-Version": "1-1-0" }).end();
   });
   const waitEndsAt = performance.now() + 20_000;
 

@@ -5,8 +5,8 @@ The more of them take part, the slower their attempts become. So after a slow at
 stops polling for a while, and backs off between attempts instead.
 
 A waiter that does not poll can win only while the lock is free. So those that do poll hesitate after
-a release, for a small share of the time that the lock was held. They do so only for the first
-releases, because a holder that takes the lock again right away would always be faster.
+a release, for a small share of the time that the lock was held. They do so only after half of the
+releases, because a holder that takes the lock again right away would otherwise always be faster.
 
 Each pause ends with an attempt, even if the lock was not seen to be free. Otherwise, a waiter could
 never win against a holder that takes the lock again right after releasing it.
@@ -29,7 +29,6 @@ SHORT_PAUSE_MAX = 0.05
 HESITATION_SHARE_MAX = 0.1
 # This is the longest backoff, so any waiter then has a fair chance.
 HESITATION_MAX = 0.3
-RELEASES_WITH_HESITATION = 2
 # Up to this duration, a race leaves the lock idle for less time than backing off would.
 FAST_ATTEMPT_MAX = 0.05
 # The cooldown after a slower attempt is random, and up to this many times as long as the excess.
@@ -54,9 +53,8 @@ class LockWaiter:
         self._stop = stop
 
         self.attempts = 0
-        self._releases_seen = 0
         self._cooldown_ends_at = 0.0
-        self._version: str | None = None
+        self._version = ""
         self._version_seen_at = 0.0
         """When an attempt first reported the lock's current version."""
 
@@ -77,8 +75,7 @@ class LockWaiter:
             self._cool_down(OVERLOAD_COOLDOWN)
 
         if status == 404:
-            self._releases_seen += 1
-            delay = self._hesitation() if self._releases_seen <= RELEASES_WITH_HESITATION else 0
+            delay = self._hesitation() if _calls_for_hesitation(self._version) else 0
         elif status in (200, 304):
             delay = random.uniform(0, SHORT_PAUSE_MAX)
         await self._sleep(delay)
@@ -98,6 +95,11 @@ class LockWaiter:
     async def _sleep(self, seconds: float) -> None:
         timeout = min(seconds, self._deadline - monotonic())
         await self._transport.io.wait(self._stop, timeout=timeout)
+
+
+def _calls_for_hesitation(released_version: str) -> bool:
+    """A coin toss that all waiters share, in both packages. One that did not hesitate would take the lock at once."""
+    return sum(released_version.encode()) % 2 == 1
 
 
 def _cooldown_after(attempt_duration: float) -> float:

@@ -90,7 +90,7 @@ def test_lock_waiter_does_not_poll_while_attempts_are_slow(
     assert {request.method for request in sent} == {"PUT"}
 
 
-def test_lock_waiter_hesitates_only_after_the_first_two_releases(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lock_waiter_hesitates_after_half_of_the_releases(monkeypatch: pytest.MonkeyPatch) -> None:
     clock = mock.Mock(return_value=0)
     monkeypatch.setattr(_lock_waiter, "monotonic", clock)
     monkeypatch.setattr(random, "uniform", lambda _low, high: high)
@@ -106,7 +106,7 @@ def test_lock_waiter_hesitates_only_after_the_first_two_releases(monkeypatch: py
     for holder in range(4):
         asyncio.run(waiter.wait(_lock_waiter.Refusal(f"1-1-{holder}", node=0), attempt_duration=0))
 
-    assert [call.kwargs["timeout"] for call in transport.io.wait.call_args_list] == [0.1, 0.1, 0, 0]
+    assert [call.kwargs["timeout"] for call in transport.io.wait.call_args_list] == [0, 0.1, 0, 0.1]
 
 
 @pytest.mark.usefixtures("fast_attempts")
