@@ -1,11 +1,12 @@
 """Slow clients, and what a node needs: memory that stays flat, a start that stays short."""
 
 import math
+import os
 import select
 import socket
 import time
 
-from cluster import Cluster, Failed, aim, check, say, wait_until
+from cluster import Cluster, Failed, aim, check, program, say, wait_until
 from load import Load, bench, store_keys
 
 
@@ -55,8 +56,16 @@ def select_readable(sockets):
     return [by_number[number] for number, _ in poller.poll(200)]
 
 
+def evict_from_page_cache(path):
+    with open(path, "rb") as file:
+        os.fsync(file.fileno())
+        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+
+
 def memory(options):
     """An idle node needs at most 32 MiB; memory stays flat over many requests with nobody scraping."""
+    # Linux maps more of a program that was just written, including pages that never run. That adds about 2 MiB.
+    evict_from_page_cache(program())
     with Cluster(rf=2) as cluster:
         time.sleep(3)
         idle = [node.rss_mib() for node in cluster.nodes]
