@@ -6,8 +6,7 @@
 //
 // A waiter that does not poll can win only while the lock is free. So those that do poll hesitate
 // after a release, for a small share of the time that the lock was held. They do so only after half
-// of the releases, because a holder that takes the lock again right away would otherwise always be
-// faster.
+// of the releases, because a holder that takes the lock again right away would otherwise always win.
 //
 // Each pause ends with an attempt, even if the lock was not seen to be free. Otherwise, a waiter
 // could never win against a holder that takes the lock again right after releasing it.
@@ -115,8 +114,8 @@ class LockWaiter {
 }
 
 /**
- * A coin toss that all waiters share, in both packages. One that did not hesitate would take the
- * lock at once.
+ * A coin toss that all waiters share, in both packages. They must agree, because one that did not
+ * hesitate would take the lock at once.
  * @param {string} releasedVersion
  */
 function callsForHesitation(releasedVersion) {

@@ -4,9 +4,9 @@ A long poll reports a release at once, but to every waiter, and all except one t
 The more of them take part, the slower their attempts become. So after a slow attempt, a waiter
 stops polling for a while, and backs off between attempts instead.
 
-A waiter that does not poll can win only while the lock is free. So those that do poll hesitate after
-a release, for a small share of the time that the lock was held. They do so only after half of the
-releases, because a holder that takes the lock again right away would otherwise always be faster.
+A waiter that does not poll can win only while the lock is free. So those that do poll hesitate
+after a release, for a small share of the time that the lock was held. They do so only after half of
+the releases, because a holder that takes the lock again right away would otherwise always win.
 
 Each pause ends with an attempt, even if the lock was not seen to be free. Otherwise, a waiter could
 never win against a holder that takes the lock again right after releasing it.
@@ -98,7 +98,10 @@ class LockWaiter:
 
 
 def _calls_for_hesitation(released_version: str) -> bool:
-    """A coin toss that all waiters share, in both packages. One that did not hesitate would take the lock at once."""
+    """A coin toss that all waiters share, in both packages.
+
+    They must agree, because one that did not hesitate would take the lock at once.
+    """
     return sum(released_version.encode()) % 2 == 1
 
 
