@@ -30,7 +30,8 @@ HESITATION_SHARE_MAX = 0.1
 # This is the longest backoff, so any waiter then has a fair chance.
 HESITATION_MAX = 0.3
 # Up to this duration, a race leaves the lock idle for less time than backing off would.
-FAST_ATTEMPT_MAX = 0.05
+# With the JavaScript package's 50 ms, too many of 100 waiters would keep polling.
+FAST_ATTEMPT_MAX = 0.025
 # The cooldown after a slower attempt is random, and up to this many times as long as the excess.
 COOLDOWN_FACTOR = 400
 COOLDOWN_MAX = 20
