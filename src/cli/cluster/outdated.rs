@@ -1,7 +1,6 @@
 //! Finds the members that are cut off because of their release.
 
 use a3_protocol::peers::releases::{is_after_previous_release, why_outdated};
-use a3_types::FeatureLevel;
 
 use crate::rest::cluster::ClusterBody;
 
@@ -13,8 +12,7 @@ pub(super) fn describe_members(cluster: &ClusterBody) -> Vec<String> {
         return Vec::new();
     }
 
-    let level = FeatureLevel(cluster.features);
     releases()
-        .filter_map(|(id, release)| Some(format!("{id} {}", why_outdated(release, level)?)))
+        .filter_map(|(id, release)| Some(format!("{id} {}", why_outdated(release)?)))
         .collect()
 }

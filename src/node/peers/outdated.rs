@@ -2,7 +2,7 @@
 //!
 //! This node sends such a member no writes, and refuses its requests for data. To the rest of the
 //! store this looks like a partition, which loses nothing. Gossip and votes go on, so the cut ends
-//! once the member has been upgraded or the feature level has risen.
+//! once the member has been upgraded.
 
 use std::time::Duration;
 
@@ -30,9 +30,8 @@ pub(crate) async fn check_releases_at_startup(parts: &NodeParts) {
 
 /// Cuts a member off, or ends the cut, according to its status report.
 pub(super) fn check_release(parts: &NodeParts, info: &NodeInfo) {
-    let Some(topology) = parts.routing.topology() else { return };
     let node = info.stamp.node;
-    let reason = why_outdated(&info.program, topology.features);
+    let reason = why_outdated(&info.program);
 
     let has_changed = parts.health.set_outdated(node, reason.clone());
     if has_changed && let Some(reason) = reason {

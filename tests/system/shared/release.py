@@ -30,6 +30,7 @@ COMMITS = {
     "0.10.0": "27e39c2",
     "0.11.0": "c1cd435",
     "0.12.0": "60e1e1f",
+    "0.13.0": "a707298",
 }
 PREVIOUS = list(COMMITS)[-1]
 BINARIES = pathlib.Path(ROOT, "target", "releases")
