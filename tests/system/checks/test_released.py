@@ -30,7 +30,7 @@ PROBLEMS = [
     "unavailable", "not-ready", "clock-skew", "backup-running", "timed-out", "change-undecided", "disk-full",
     "no-such-trace", "needs-token", "not-allowed", "too-many-tokens", "no-cluster-ca", "needs-https", "unknown-host",
     "bad-range", "lock-lost", "no-such-token", "not-a-number", "not-json", "not-ok-to-stop", "not-upgraded", "out-of-range",
-    "state-locked", "wrong-digest", "unsupported-patch",
+    "state-locked", "wrong-digest", "unsupported-patch", "mistimed", "wrong-cluster",
 ]
 # A restored node may replace a member once the member has been down for a minute.
 REPLACED_SECONDS = 60 + 60
