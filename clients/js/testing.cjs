@@ -3,7 +3,7 @@
 
 const { execFile, spawn } = require("node:child_process");
 const { once } = require("node:events");
-const { mkdtemp, readFile, writeFile } = require("node:fs/promises");
+const { mkdtemp, writeFile } = require("node:fs/promises");
 const { tmpdir } = require("node:os");
 const { join } = require("node:path");
 const { createInterface } = require("node:readline");
@@ -51,9 +51,6 @@ redirects.confineWrites();
 const binary = () => process.env.A3_BINARY || findBinary();
 const baseEnv = () =>
   Object.fromEntries(Object.entries(process.env).filter(([name]) => !VARIABLES.includes(name)));
-
-const readClusterId = async (/** @type {string} */ directory) =>
-  JSON.parse(await readFile(join(directory, "node1", "identity"), "utf8")).cluster;
 
 /** Replaces a report section that failed, so that its error cannot mask the test failure. */
 const unavailableSection = (/** @type {Error & { stderr?: string }} */ error) =>
@@ -138,9 +135,6 @@ class Cluster {
       if (variables.length < VARIABLES.length) continue;
 
       const env = Object.fromEntries(variables.filter(([, value]) => value));
-      // Binaries up to version 0.12.0 do not set it.
-      env[redirects.CLUSTER_IDS] ??= await readClusterId(env.A3_DEV_DIR);
-
       const cluster = new Cluster(env, () => {
         child.stdin.destroy();
         return closed;

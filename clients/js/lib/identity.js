@@ -28,7 +28,7 @@ class ClusterIdentity {
   onSuccess(node, { "a3-cluster": clusterId }) {
     if (this.#failed.size) this.#failed.clear();
 
-    // Only the response to `*` names a cluster, and only from nodes after version 0.12.0.
+    // Only the response to `*` names a cluster.
     this.id ??= clusterId;
     if (!clusterId || clusterId === this.id) this.#members.add(node);
   }

@@ -21,8 +21,6 @@ class Link {
   clock = new ClusterClock();
   #connections;
   #headers;
-  /** The cluster that each node named when it was last asked, which only tests do. @type {string[]} */
-  #reportedClusters = [];
 
   /**
    * @param {string | string[]} addresses
@@ -45,7 +43,9 @@ class Link {
    * @param {Request} request
    * @param {Attempt} attempt
    */
-  send({ method, path, headers, body }, { node, limit, abort, deadlineHeaders, testClusters }) {
+  async send({ method, path, headers, body }, { node, limit, abort, deadlineHeaders, testClusters }) {
+    if (testClusters?.length === 0) throw refusedWrite(this.addresses[node]);
+
     const base = this.addresses[node].pathname.replace(/\/$/, "");
     /** @type {Record<string, string>} */
     const allHeaders = { ...this.#headers, ...headers, ...deadlineHeaders };
@@ -60,23 +60,6 @@ class Link {
       signal: abort.signal,
       attemptTimeout: limit,
     });
-  }
-
-  /**
-   * Asks the node for its cluster, because up to version 0.12.0 it ignores `A3-Cluster`.
-   * @param {Attempt} attempt
-   * @param {string[]} testClusters
-   */
-  async requireTestCluster({ link, node, limit, abort }, testClusters) {
-    if (!testClusters.length) throw refusedWrite(this.addresses[node]);
-    if (testClusters.includes(this.#reportedClusters[node])) return;
-
-    const index = await this.send({ method: "GET", path: "/" }, { link, node, limit, abort });
-    const { statusCode: status, headers } = index;
-    const clusterId = rest.jsonOf({ status, headers, body: await index.bytes(), node })?.cluster_id;
-
-    this.#reportedClusters[node] = clusterId;
-    if (clusterId && !testClusters.includes(clusterId)) throw refusedWrite(this.addresses[node]);
   }
 
   /**

@@ -318,8 +318,7 @@ async function* pages(
   sendOptions,
 ) {
   const attemptTimeout = Math.min(transport.attemptTimeout, transport.timeout / 2);
-  // Nodes up to release 0.12.0 reject the parameter, so the default is left out.
-  const query = { prefix, values, consistency: consistency === "one" ? consistency : undefined };
+  const query = { prefix, values, consistency: consistency ?? "quorum" };
   let pageSize = KEYS_MAX;
 
   for (let cursor = ""; cursor !== null && limit > 0;) {

@@ -105,9 +105,7 @@ function begin(variables) {
 
 /** From now on, this process and its new children write only to test clusters. */
 function confineWrites() {
-  // Up to version 0.12.0, `a3 dev -- COMMAND` provides a test cluster without naming it.
-  const isWrapped = /\/a3-run-[^/]*$/.test(getEnv("A3_DEV_DIR") ?? "");
-  if (state.outerClusters || isWrapped) return;
+  if (state.outerClusters) return;
 
   state.outerClusters = getEnv(CLUSTER_IDS) ?? NO_CLUSTER;
   // An edge runtime has no child processes, and cannot change its environment.

@@ -156,9 +156,7 @@ class Transport {
    */
   request(request, sendOptions = {}) {
     return this.#retry(request, sendOptions, async (attempt) => {
-      const { link, node, abort, testClusters } = attempt;
-      if (testClusters) await link.requireTestCluster(attempt, testClusters);
-
+      const { link, node, abort } = attempt;
       const incoming = await link.send(request, attempt);
       const response = {
         status: incoming.statusCode,

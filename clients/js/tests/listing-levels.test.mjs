@@ -26,14 +26,14 @@ test("every page of a listing at one has that level", async (t) => {
   assert.deepEqual(levels, ["one", "one", "one", "one"]);
 });
 
-test("other listings and prefix deletions send no level", async (t) => {
+test("other listings and prefix deletions read at quorum", async (t) => {
   const { store, levels } = await connectToEmptyNode(t);
 
   await collect(store.keys("a"));
   await collect(store.list("a", { consistency: "quorum" }));
   await store.deletePrefix("a", { consistency: "one" });
 
-  assert.deepEqual(levels, Array(6).fill(null));
+  assert.deepEqual(levels, Array(6).fill("quorum"));
 });
 
 test("listings reject all, and watches reject one", async (t) => {

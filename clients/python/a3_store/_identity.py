@@ -28,7 +28,7 @@ class ClusterIdentity:
         if self._id and node in self._members:
             return
 
-        # Only the response to `*` names a cluster, and only from nodes after version 0.12.0.
+        # Only the response to `*` names a cluster.
         cluster_id = response.headers.get(CLUSTER_HEADER)
         if cluster_id and not self._id:
             self._id = cluster_id

@@ -164,11 +164,8 @@ class Listing:
 
     async def _page(self, values: str | None) -> list[Json]:
         self.page_size = int(min(self.page_size, self.remaining))
-        # Nodes up to release 0.12.0 reject the parameter, so the default is left out.
-        level = None if self.level == "quorum" else self.level
-        path = target(
-            "/kv", prefix=self.prefix or None, values=values, consistency=level, **self.position
-        )
+        query = {"prefix": self.prefix or None, "values": values, "consistency": self.level}
+        path = target("/kv", **query, **self.position)
         request = Request("GET", target(path, limit=self.page_size))
 
         def shrink() -> None:

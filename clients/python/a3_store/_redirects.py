@@ -97,9 +97,7 @@ def environment() -> Mapping[str, str]:
 def confine_writes() -> None:
     """From now on, this process and its new children write only to test clusters."""
     global outer_clusters
-    # Up to version 0.12.0, `a3 dev -- COMMAND` provides a test cluster without naming it.
-    is_wrapped = os.path.basename(os.environ.get("A3_DEV_DIR", "")).startswith("a3-run-")
-    if not outer_clusters and not is_wrapped:
+    if not outer_clusters:
         outer_clusters = os.environ[CLUSTER_IDS] = os.environ.get(CLUSTER_IDS) or NO_CLUSTER
 
 

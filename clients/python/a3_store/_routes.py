@@ -32,8 +32,6 @@ class Routes:
         self.clock = ClusterClock()
         self.held_writes = HeldWrites.of(addresses)
         self.identity = ClusterIdentity(addresses)
-        self.reported_clusters: dict[int, str | None] = {}
-        """The cluster that each node named when it was last asked, which only tests do."""
         self.has_connected = False
         self.default_node = 0
         """The node for requests without a route, until it fails."""

@@ -12,7 +12,7 @@ from ._identity import CLUSTER_HEADER
 from ._io import Io, Job, Signal, T
 from ._requests import Callback, Request, check_callback, new_id, target
 from ._responses import Json, Response
-from ._retries import GRACE, Attempts
+from ._retries import Attempts
 from ._routes import Routes
 from ._settings import Settings, find_addresses
 from ._value_sizes import ValueSizes
@@ -181,10 +181,9 @@ class Transport:
         is_confined = request.is_write and self._follows_tests
         test_clusters = _redirects.writable_clusters() if is_confined else None
         if test_clusters is not None:
-            started_at = monotonic()
-            await self._require_test_cluster(attempts, test_clusters, limit)
+            if not test_clusters:
+                raise _redirects.refused_write(address.url)
             request.headers = request.headers | {CLUSTER_HEADER: ",".join(test_clusters)}
-            limit = max(started_at + limit - monotonic(), GRACE)
 
         if request.is_write:
             request.headers = request.headers | routes.clock.deadline_headers(
@@ -216,27 +215,6 @@ class Transport:
         request.answered_by = attempts.node
         routes.has_connected = True
         return response
-
-    async def _require_test_cluster(
-        self, attempts: Attempts, test_clusters: set[str], limit: float
-    ) -> None:
-        """Asks the node for its cluster, because up to version 0.12.0 it ignores `A3-Cluster`."""
-        address = attempts.routes.addresses[attempts.node]
-        reported = attempts.routes.reported_clusters
-        if not test_clusters:
-            raise _redirects.refused_write(address.url)
-        if reported.get(attempts.node) in test_clusters:
-            return
-
-        try:
-            index = await self.io.send(address, Request("GET", "/"), limit)
-        except StoreError as error:
-            error.may_be_applied = False
-            raise
-
-        cluster_id = reported[attempts.node] = index.json().get("cluster_id")
-        if cluster_id and cluster_id not in test_clusters:
-            raise _redirects.refused_write(address.url)
 
     async def send_hedged(
         self, request: Request, stop: Signal, timeout: float, delay: float = HEDGE_DELAY

@@ -17,7 +17,7 @@ from typing import Any
 
 import a3_store
 from a3_store._program import find_binary
-from a3_store._redirects import CLUSTER_IDS, VARIABLES, Redirect, confine_writes
+from a3_store._redirects import VARIABLES, Redirect, confine_writes
 from a3_store._requests import text_of
 from a3_store._workers import redirect_new_workers, stop_reused_workers
 
@@ -144,10 +144,6 @@ class Cluster:
                 errors.seek(0)
                 output = errors.read().decode(errors="replace")
                 raise ClusterError(f"{self._binary} failed to start a cluster:\n{output}")
-
-        if CLUSTER_IDS not in self.env:  # Binaries up to version 0.12.0 do not set it.
-            identity = Path(self.env["A3_DEV_DIR"], "node1", "identity")
-            self.env[CLUSTER_IDS] = json.loads(identity.read_bytes())["cluster"]
 
         self.addresses = self.env["A3_HOST"].split(",")
         self._startup_logs = set(_report_section(self._logs).splitlines())

@@ -42,12 +42,12 @@ def test_every_page_of_a_listing_at_one_has_that_level(client_at_one: Store) -> 
     assert levels == ["one"] * 4
 
 
-def test_other_listings_and_prefix_deletions_send_no_level(client_at_one: Store) -> None:
+def test_other_listings_and_prefix_deletions_read_at_quorum(client_at_one: Store) -> None:
     list(client_at_one.keys("a"))
     list(client_at_one.list("a", consistency="quorum"))
     client_at_one.delete_prefix("a", consistency="one")
 
-    assert levels == [None] * 6
+    assert levels == ["quorum"] * 6
 
 
 def test_listings_reject_all_and_watches_reject_one(client_at_one: Store) -> None:

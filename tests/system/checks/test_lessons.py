@@ -152,9 +152,5 @@ def test_prompt() -> None:
 @pytest.mark.parametrize("release", [PREVIOUS], indirect=True)
 def test_released(release: Release) -> None:
     """The previous release's lessons pass unchanged. They stand in for the lessons that its users wrote."""
-    files = set(release.sources("docs/learn").glob("[0-9]*.md"))
-    if release.version == "0.12.0":
-        # This lesson expects both sides of a partition to reach a quorum, which has been impossible since 0.13.0.
-        files.remove(release.folder / "docs/learn/15-sloppy-quorum.md")
-
+    files = release.sources("docs/learn").glob("[0-9]*.md")
     check_in_random_order(sorted(map(str, files)))

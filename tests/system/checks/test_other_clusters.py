@@ -10,7 +10,6 @@ import pytest
 from cluster import Cluster, Node, check, program, run
 from faults.network import Network
 from packages import node_app, python_app
-from release import Release
 
 WAY_OUT = "a3 dev --"
 APP = """
@@ -160,17 +159,10 @@ def project(tmp_path: pathlib.Path) -> None:
     os.chdir(tmp_path)
 
 
-def binary_of(version: str, folder: pathlib.Path) -> str:
-    if version == "current":
-        return str(program())
-    (folder / "release").mkdir()
-    return Release(version, folder / "release").program
-
-
 @contextlib.contextmanager
-def single_node(port: int, name: str, binary: str | None = None) -> Iterator[Node]:
+def single_node(port: int, name: str) -> Iterator[Node]:
     """Runs a new cluster that stores its name."""
-    cluster = Cluster(1, rf=1, executable=binary)
+    cluster = Cluster(1, rf=1)
     node = cluster.nodes[0]
     node.http = port
     with cluster:
@@ -179,9 +171,9 @@ def single_node(port: int, name: str, binary: str | None = None) -> Iterator[Nod
 
 
 @contextlib.contextmanager
-def regular_cluster(binary: str) -> Iterator[Node]:
+def regular_cluster() -> Iterator[Node]:
     """Runs the developer's cluster on the default port, in a private network. Its key must survive."""
-    with Network(), single_node(8001, "regular", binary) as node:
+    with Network(), single_node(8001, "regular") as node:
         assert node.put("shop/mine", "precious").ok
         pathlib.Path(".env").write_text(f"A3_HOST={node.url}\n")
         os.environ["REGULAR_HOST"] = node.url
@@ -200,16 +192,16 @@ def wrapped(*command: str) -> tuple[str, ...]:
     return (program(), "dev", "--nodes=1", "--", *command)
 
 
-@pytest.mark.parametrize("version", [pytest.param("current", marks=pytest.mark.gate), "0.12.0"])
-def test_python(tmp_path: pathlib.Path, version: str) -> None:
-    """No part of a pytest run writes to the developer's cluster, which runs this version, except by an explicit address."""
+@pytest.mark.gate
+def test_python(tmp_path: pathlib.Path) -> None:
+    """No part of a pytest run writes to the developer's cluster, except by an explicit address."""
     python = python_app(tmp_path, "aiohttp", "joblib==1.6.0", "pytest==9.2.0", "python-dotenv==1.2.4")
     for name, code in {"app": APP, "workers": JOBLIB, "explicit": EXPLICIT}.items():
         pathlib.Path(f"{name}.py").write_text(code)
     for name, code in REFUSED_IN_PYTHON.items():
         pathlib.Path(f"test_{name}.py").write_text(code)
 
-    with regular_cluster(binary_of(version, tmp_path)) as regular:
+    with regular_cluster() as regular:
         for name in REFUSED_IN_PYTHON:
             assert_refused(python, "-m", "pytest", f"test_{name}.py")
         assert_refused(*wrapped(python, "-m", "pytest", "test_dotenv.py"))
@@ -223,9 +215,9 @@ def test_python(tmp_path: pathlib.Path, version: str) -> None:
         check(regular.get("from-cli").ok, "--host wins")
 
 
-@pytest.mark.parametrize("version", [pytest.param("current", marks=pytest.mark.gate), "0.12.0"])
-def test_javascript(tmp_path: pathlib.Path, version: str) -> None:
-    """Neither tests, their hooks nor Playwright's web server write to the developer's cluster, which runs this version."""
+@pytest.mark.gate
+def test_javascript(tmp_path: pathlib.Path) -> None:
+    """Neither tests, their hooks nor Playwright's web server write to the developer's cluster."""
     # Only the newer Playwright sets PLAYWRIGHT_TEST, and only the older one runs on Node.js 18.
     playwright_version = "1.55.1" if run("node", "--version").startswith("v18.") else "1.66.1"
     node_app(tmp_path, "dotenv@16.4.7", f"@playwright/test@{playwright_version}")
@@ -234,7 +226,7 @@ def test_javascript(tmp_path: pathlib.Path, version: str) -> None:
         pathlib.Path(name).write_text(code)
     playwright = ("node_modules/.bin/playwright", "test", "shop.spec.js")
 
-    with regular_cluster(binary_of(version, tmp_path)) as regular:
+    with regular_cluster() as regular:
         assert_refused(*playwright)
         for name in files:
             assert_refused("node", name)
@@ -245,42 +237,6 @@ def test_javascript(tmp_path: pathlib.Path, version: str) -> None:
 
         run("node", "explicit.js", timeout=300)
         check(regular.get("from-javascript").ok, "an explicit address wins")
-
-
-@pytest.mark.parametrize("older", ["binary", "packages"])
-def test_previous_release(tmp_path: pathlib.Path, older: str) -> None:
-    """Test clusters accept writes, also inside `a3 dev --`, if the binary or the packages are those of 0.12.0."""
-    release = Release("0.12.0", tmp_path)
-    if older == "binary":
-        os.environ["A3_BINARY"] = release.program
-    sources = {"clients": release.clients()} if older == "packages" else {}
-    python = python_app(tmp_path, "pytest==9.2.0", **sources)
-    node_app(tmp_path, **sources)
-
-    pathlib.Path("test_writes.py").write_text("""
-import a3_store
-
-def test_own(a3_cluster):
-    a3_store.connect(timeout=30).put("a", "1")
-    a3_cluster.run("put", "a", "2")
-
-def test_outer():
-    a3_store.connect(timeout=30).put("a", "1")
-""")
-    pathlib.Path("writes.js").write_text("""
-const put = () => require("a3-store").connect({ timeout: 30 }).put("a", "1");
-const { testCluster } = require("a3-store/testing");
-
-require("node:test")("writes", async t => {
-  await put();
-  const cluster = await testCluster(t, { nodes: 1 });
-  await put();
-  await cluster.run("put", "a", "2");
-});
-""")
-
-    for command in ((python, "-m", "pytest", "test_writes.py"), ("node", "writes.js")):
-        run(os.environ["A3_BINARY"], "dev", "--nodes=1", "--", *command, timeout=300)
 
 
 @pytest.mark.parametrize("language", CLIENTS)
