@@ -170,14 +170,8 @@ class Follower {
   }
 }
 
-/** Older versions of Playwright mark their web server only with these three settings. */
-function isUnderPlaywright() {
-  const marks = Object.entries({ BROWSER: "none", FORCE_COLOR: "1", DEBUG_COLORS: "1" });
-  return getEnv("PLAYWRIGHT_TEST") || marks.every(([name, value]) => getEnv(name) === value);
-}
-
 // Playwright starts its web server before any code that could start a test cluster.
-if (isUnderPlaywright()) confineWrites();
+if (getEnv("PLAYWRIGHT_TEST")) confineWrites();
 
 module.exports = {
   CLUSTER_IDS,

@@ -137,13 +137,6 @@ def publish(redirects: tuple[Redirect, ...]) -> None:
     _change.set()
 
 
-def _is_under_playwright() -> bool:
-    # Older versions mark their web server only with these three settings.
-    marks = {"BROWSER": "none", "FORCE_COLOR": "1", "DEBUG_COLORS": "1"}
-    has_marks = all(os.environ.get(name) == value for name, value in marks.items())
-    return has_marks or bool(os.environ.get("PLAYWRIGHT_TEST"))
-
-
 # Playwright starts its web server before any code that could start a test cluster.
-if _is_under_playwright():
+if os.environ.get("PLAYWRIGHT_TEST"):
     confine_writes()

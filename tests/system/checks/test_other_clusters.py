@@ -126,6 +126,8 @@ store.delete("shop/mine").then(() => require("node:http").createServer((_, respo
 """,
     "shop.spec.js": 'require("@playwright/test").test("it", () => {});',
 }
+# Playwright gives its web server these too, but they do not show that tests are running.
+DISPLAY_SETTINGS = {"BROWSER": "none", "FORCE_COLOR": "1", "DEBUG_COLORS": "1"}
 # For each line of input, a long-lived default client reads and writes, and prints the results.
 CLIENTS = {
     "python": """
@@ -210,6 +212,8 @@ def test_python(tmp_path: pathlib.Path) -> None:
         run(*wrapped(python, "-m", "pytest", "test_setup.py", "test_teardown.py", "test_import.py"), timeout=300)
         run(python, "workers.py", timeout=300)
 
+        run(python, "-c", "import a3_store; a3_store.connect(timeout=30).put('plain', '')", env={**os.environ, **DISPLAY_SETTINGS})
+
         run(python, "-m", "pytest", "explicit.py", timeout=300)
         check(regular.get("from-python").ok, "an explicit address wins")
         check(regular.get("from-cli").ok, "--host wins")
@@ -218,8 +222,8 @@ def test_python(tmp_path: pathlib.Path) -> None:
 @pytest.mark.gate
 def test_javascript(tmp_path: pathlib.Path) -> None:
     """Neither tests, their hooks nor Playwright's web server write to the developer's cluster."""
-    # Only the newer Playwright sets PLAYWRIGHT_TEST, and only the older one runs on Node.js 18.
-    playwright_version = "1.55.1" if run("node", "--version").startswith("v18.") else "1.66.1"
+    # The older Playwright is the first that sets PLAYWRIGHT_TEST. The newer one does not run on Node.js 18.
+    playwright_version = "1.56.0" if run("node", "--version").startswith("v18.") else "1.66.1"
     node_app(tmp_path, "dotenv@16.4.7", f"@playwright/test@{playwright_version}")
     files = {f"{name}.js": code for name, code in REFUSED_IN_JAVASCRIPT.items()}
     for name, code in {**files, **PLAYWRIGHT, "explicit.js": EXPLICIT_IN_JAVASCRIPT}.items():
@@ -234,6 +238,8 @@ def test_javascript(tmp_path: pathlib.Path) -> None:
 
         run(*wrapped(*playwright), timeout=300)
         run(*wrapped("node", "hook.js"), timeout=300)
+
+        run("node", "-e", "require('a3-store').connect({ timeout: 30 }).put('plain', '')", env={**os.environ, **DISPLAY_SETTINGS})
 
         run("node", "explicit.js", timeout=300)
         check(regular.get("from-javascript").ok, "an explicit address wins")
