@@ -65,6 +65,18 @@ function percentEncode(key) {
 }
 
 /**
+ * Leaves slashes as they are, because some proxies reject `%2F`. They are encoded only where a
+ * proxy or URL library might merge or resolve them.
+ * @param {string} key
+ */
+function keyPath(key) {
+  const segments = key.split("/");
+  const mayBeNormalized =
+    segments.slice(0, -1).includes("") || segments.includes(".") || segments.includes("..");
+  return `/kv/${segments.map(percentEncode).join(mayBeNormalized ? "%2F" : "/")}`;
+}
+
+/**
  * Returns the field that names a key in a batch.
  * @param {string} key
  */
@@ -76,4 +88,4 @@ const keyField = (key) => (isUnicode(key) ? { key } : { key_base64: btoa(encode(
  */
 const keyOf = ({ key, key_base64 }) => (key_base64 ? decode(atob(key_base64)) : key);
 
-module.exports = { byteLength, isKeyText, isUnicode, keyField, keyOf, percentEncode };
+module.exports = { byteLength, isKeyText, isUnicode, keyField, keyOf, keyPath, percentEncode };

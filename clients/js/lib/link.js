@@ -43,23 +43,30 @@ class Link {
    * @param {Request} request
    * @param {Attempt} attempt
    */
-  async send({ method, path, headers, body }, { node, limit, abort, deadlineHeaders, testClusters }) {
-    if (testClusters?.length === 0) throw refusedWrite(this.addresses[node]);
+  async send(request, { node, limit, abort, deadlineHeaders, testClusters }) {
+    const { method, path, headers, body } = request;
+    const address = this.addresses[node];
+    if (testClusters?.length === 0) throw refusedWrite(address);
 
-    const base = this.addresses[node].pathname.replace(/\/$/, "");
     /** @type {Record<string, string>} */
     const allHeaders = { ...this.#headers, ...headers, ...deadlineHeaders };
     if (testClusters) allHeaders["A3-Cluster"] = testClusters.join(",");
     else if (this.nodes.count > 1) allHeaders["A3-Cluster"] = this.identity.id ?? "*";
 
-    return this.#connections[node].send({
+    const incoming = await this.#connections[node].send({
       method,
-      path: base + path,
+      path: address.pathname.replace(/\/$/, "") + path,
       headers: allHeaders,
       body,
       signal: abort.signal,
       attemptTimeout: limit,
     });
+
+    const error = rest.errorOfOtherServer(address, path, incoming.statusCode, incoming.headers);
+    if (!error) return incoming;
+
+    await incoming.bytes(); // This frees the connection.
+    throw error;
   }
 
   /**

@@ -2,8 +2,8 @@
 "use strict";
 
 const check = require("./check.js");
-const { ConditionFailed, OutOfRange, StoreError } = require("./errors.js");
-const { keyOf, percentEncode } = require("./keys.js");
+const { ConditionFailed, OutOfRange, StoreError, setMessage } = require("./errors.js");
+const { keyOf, keyPath, percentEncode } = require("./keys.js");
 const { fromBase64, randomId, toBase64, toBytes, toText } = require("./platform.js");
 
 /** @import { Consistency, Entry, PutOptions, ReadOptions, Ttl } from "./shapes.js" */
@@ -62,7 +62,7 @@ function target(path, query) {
  * @returns {Request}
  */
 function forKey(method, key, { onTrace }, query) {
-  const path = `/kv/${percentEncode(check.key(key))}`;
+  const path = keyPath(check.key(key));
   // At level `one`, a client must stick to one node in order to read its own writes.
   const route = query.consistency === "one" ? undefined : method + path;
   return { method, path: target(path, onTrace ? { ...query, trace: "true" } : query), route };
@@ -264,6 +264,39 @@ const wrongAddress = (address, status) =>
   );
 
 /**
+ * Every response of a node has a request ID. Other servers may send one too, so the rest must fit.
+ * @param {string} path
+ * @param {number} status
+ * @param {Response["headers"]} headers
+ */
+function isFromNode(path, status, headers) {
+  if (!("x-request-id" in headers)) return false;
+
+  const [type] = String(headers["content-type"]).split(";");
+  if (status >= 400) return type === "application/problem+json";
+  if (path.startsWith("/kv/")) return "a3-version" in headers;
+  return type === "application/json" || type === "text/event-stream";
+}
+
+/**
+ * Returns an error if another server's response, such as a sign-in page or a proxy's own 404, would
+ * pass for a result. A proxy's report of a failure is an error like any other.
+ * @param {URL} address
+ * @param {string} path
+ * @param {number} status
+ * @param {Response["headers"]} headers
+ */
+function errorOfOtherServer(address, path, status, headers) {
+  const reportsFailure = status >= 400 && ![404, 405, 412, 501].includes(status);
+  if (reportsFailure || isFromNode(path, status, headers)) return undefined;
+
+  const error = wrongAddress(address, status);
+  if (status === 404 && /^[^?]*%2F/.test(path))
+    setMessage(error, `${error.message}. A proxy may also have rejected the %2F in this key`);
+  return error;
+}
+
+/**
  * @param {URL} address
  * @param {Response} response
  */
@@ -271,30 +304,20 @@ function errorOfResponse(address, response) {
   const { status, headers, body } = response;
   const problem = jsonOf(response);
 
-  const isWrongEndpoint = problem?.code
-    ? problem.code === "no-such-page"
-    : [404, 405, 501].includes(status);
-  if (status < 400 || isWrongEndpoint) return wrongAddress(address, status);
+  if (status < 400 || problem?.code === "no-such-page") return wrongAddress(address, status);
   return errorOfProblem(status, { detail: toText(body.subarray(0, 200)), ...problem }, headers);
 }
 
 /**
- * Whether this is a node's result for the request. A 200 or 404 from some other server says nothing
- * about the key.
+ * Whether a node's response is a result for the request, and not an error.
  * @param {Request} request
  * @param {Response} response
  */
 function isResult({ path }, response) {
-  const { status, headers } = response;
-  if (!path.startsWith("/kv/"))
-    return status === 200 && Boolean(headers["content-type"]?.startsWith("application/json"));
-
-  if (status < 300 || status === 304) return "a3-version" in headers;
-  return (
-    status === 412 ||
-    (status === 404 && jsonOf(response)?.code === "no-such-key") ||
-    jsonOf(response)?.code === "out-of-range"
-  );
+  const { status } = response;
+  if (!path.startsWith("/kv/")) return status === 200;
+  if (status < 300 || status === 304 || status === 412) return true;
+  return ["no-such-key", "out-of-range"].includes(jsonOf(response)?.code);
 }
 
 /** @param {any} cause */
@@ -350,6 +373,7 @@ module.exports = {
   entryOfItem,
   entryOfResponse,
   errorOfNetwork,
+  errorOfOtherServer,
   errorOfProblem,
   errorOfResponse,
   eventReader,

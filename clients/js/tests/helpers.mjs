@@ -17,9 +17,9 @@ export async function collect(items) {
 
 export const numbered = (prefix, count) => Array.from({ length: count }, (_, n) => `${prefix}${n}`);
 
-/** Returns the address of a server that ends with the test. */
+/** Returns the address of a server that ends with the test. Like a node, it sends a request ID. */
 export async function serve(t, handler) {
-  const server = createServer(handler).listen(0, "127.0.0.1");
+  const server = createServer((request, response) => handler(request, response.setHeader("X-Request-Id", "1"))).listen(0, "127.0.0.1");
   await once(server, "listening");
   t.after(() => {
     server.close();

@@ -6,6 +6,10 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { connect } from "a3-store";
 import { serve } from "./helpers.mjs";
 
+function respond(response, status, version = "1-1-0") {
+  response.writeHead(status, { "A3-Version": version, ...(status >= 400 && { "Content-Type": "application/problem+json" }) }).end();
+}
+
 /** Returns the requests of a lock's acquisition. The node answers with these statuses, or not at all for null. */
 async function acquire(t, statuses) {
   // Without this, a slow machine would cause a cooldown.
@@ -17,7 +21,7 @@ async function acquire(t, statuses) {
     requests.push(isPoll ? `poll ${request.headers["if-none-match"]}` : request.method);
 
     const [status = 200] = statuses.splice(0, 1);
-    if (status) response.writeHead(status, { "A3-Version": `1-1-${requests.length}` }).end();
+    if (status) respond(response, status, `1-1-${requests.length}`);
   });
 
   await connect(address, { timeout: 30 }).lock("report", () => {}, { wait: 10 });
@@ -47,10 +51,10 @@ async function pollsOf(t, attemptsMax, pollStatus, attemptMs = 0) {
   const address = await serve(t, async (request, response) => {
     if (request.method === "GET") {
       polls.push(attempts);
-      return response.writeHead(pollStatus).end();
+      return respond(response, pollStatus);
     }
     await sleep(attemptMs);
-    response.writeHead(++attempts < attemptsMax ? 412 : 200, { "A3-Version": `1-1-${attempts}` }).end();
+    respond(response, ++attempts < attemptsMax ? 412 : 200, `1-1-${attempts}`);
   });
 
   await connect(address, { timeout: 30 }).lock("report", () => {});
@@ -72,10 +76,10 @@ test("a waiter hesitates after the release of a lock that was held for long", as
       await sleep(400);
       Math.random.mock.mockImplementation(() => 1);
       releasedAt = performance.now();
-      return response.writeHead(404).end();
+      return respond(response, 404);
     }
     if (releasedAt) attemptedAt ??= performance.now();
-    response.writeHead(releasedAt ? 200 : 412, { "A3-Version": "1-1-1" }).end();
+    respond(response, releasedAt ? 200 : 412, "1-1-1");
   });
 
   await connect(address, { timeout: 30 }).lock("report", () => {});
@@ -90,9 +94,9 @@ test("a waiter does not hesitate after the release of a version with an even che
   const address = await serve(t, (request, response) => {
     if (request.method === "GET") {
       isReleased = true;
-      return response.writeHead(404).end();
+      return respond(response, 404);
     }
-    response.writeHead(isReleased ? 200 : 412, { "A3-Version": "1-1-0" }).end();
+    respond(response, isReleased ? 200 : 412, "1-1-0");
   });
   const waitEndsAt = performance.now() + 20_000;
 

@@ -54,7 +54,7 @@ class LockLost(StoreError):
 class WrongAddress(StoreError):
     """The scheme, the path or the certificate of an address is wrong.
 
-    Retrying at the same address will not help.
+    Another server may have answered in place of a node. Retrying at that address will not help.
     """
 
 

@@ -81,7 +81,14 @@ def target(path: str, **query: object) -> str:
 
 
 def key_path(key: str) -> str:
-    return "/kv/" + quote(key_bytes(key), safe="")
+    """Leaves slashes as they are, because some proxies reject `%2F`.
+
+    They are encoded only where a proxy or URL library might merge or resolve them.
+    """
+    raw = key_bytes(key)
+    segments = raw.split(b"/")
+    may_be_normalized = b"" in segments[:-1] or b"." in segments or b".." in segments
+    return "/kv/" + quote(raw, safe="" if may_be_normalized else "/")
 
 
 def long_poll(key: str, version: str, wait: float) -> Request:

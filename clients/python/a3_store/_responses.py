@@ -71,17 +71,41 @@ class Response:
             error.version = self.version or None
         return error
 
-    def require_key_result(self) -> "Response":
-        """Raises unless this is a node's result for a key.
+    def reject_other_server(self, target: str) -> None:
+        """Raises if another server's response, such as a sign-in page, would pass for a result.
 
-        A 200 or 404 from some other server says nothing about the key.
+        A proxy's report of a failure is an error like any other.
         """
+        reports_failure = self.status >= 400 and self.status not in (404, 405, 412, 501)
+        if reports_failure or self._is_from_node(target):
+            return
+
+        if self.stream:
+            self.stream.close()
+        message = f"it is not the API of a3.store (status {self.status})"
+        if self.status == 404 and "%2F" in target.partition("?")[0]:
+            message += ". A proxy may also have rejected the %2F in this key"
+        raise WrongAddress(message, self.status, "wrong-address")
+
+    def _is_from_node(self, target: str) -> bool:
+        # Every response of a node has a request ID. Other servers may send one too, so the rest
+        # must fit.
+        if "X-Request-Id" not in self.headers:
+            return False
+
+        content_type = self.headers.get("Content-Type", "").partition(";")[0]
+        if self.status >= 400:
+            return content_type == "application/problem+json"
+        if target.startswith("/kv/"):
+            return "A3-Version" in self.headers
+        return content_type in ("application/json", "text/event-stream")
+
+    def require_key_result(self) -> "Response":
+        """Raises unless a node's response is a result for the key."""
         if self.status == 404:
-            is_result = "A3-Strict" in self.headers or self.json().get("code") == "no-such-key"
+            is_result = self.json().get("code") == "no-such-key"
         else:
-            is_result = self.status in (304, 412) or (
-                self.status < 300 and "A3-Version" in self.headers
-            )
+            is_result = self.status < 300 or self.status in (304, 412)
         if not is_result:
             raise self.error()
         return self

@@ -14,7 +14,7 @@ from ._requests import Callback, Request, check_callback, new_id, target
 from ._responses import Json, Response
 from ._retries import Attempts
 from ._routes import Routes
-from ._settings import Settings, find_addresses
+from ._settings import Address, Settings, find_addresses
 from ._value_sizes import ValueSizes
 
 # A hedged request is resent at this interval until a node responds, up to `HEDGES_MAX` copies.
@@ -193,7 +193,7 @@ class Transport:
         deadline = monotonic() + limit
         may_arrive_late = True  # Stays true if the call is canceled.
         try:
-            response = await self.io.send(address, request, limit)
+            response = await self._send(address, request, limit)
             # A proxy that reports an error may still deliver the request.
             may_arrive_late = response.status >= 500 and "code" not in response.json()
         except StoreError as error:
@@ -214,6 +214,11 @@ class Transport:
             routes.clock.learn(response)
         request.answered_by = attempts.node
         routes.has_connected = True
+        return response
+
+    async def _send(self, address: Address, request: Request, timeout: float) -> Response:
+        response = await self.io.send(address, request, timeout)
+        response.reject_other_server(request.target)
         return response
 
     async def send_hedged(
@@ -277,7 +282,7 @@ class Transport:
         try:
             self._long_polls.add(done)
             # A job lets `stop` interrupt the blocking client too.
-            job = self.io.spawn(self.io.send(address, request, timeout), done)
+            job = self.io.spawn(self._send(address, request, timeout), done)
             await self.io.wait(job, stop, timeout=timeout)
             return job.value.status if job.is_set and not job.error else None
         finally:
@@ -367,9 +372,8 @@ class Transport:
 
         while True:
             try:
-                trace = (await self.io.send(address, trace_request, TRACE_TIMEOUT)).json_with(
-                    "complete"
-                )
+                response = await self._send(address, trace_request, TRACE_TIMEOUT)
+                trace = response.json_with("complete")
             except StoreError as error:  # The result of the call is more important than its trace.
                 log.warning("could not fetch the trace from %s: %s", address.url, error)
                 return

@@ -89,6 +89,8 @@ class Handler(BaseHTTPRequestHandler):
     def respond(self, status: int, body: object) -> None:
         self.send_response(status)
         self.send_header("A3-Version", "1")
+        self.send_header("X-Request-Id", "1")
+        self.send_header("Content-Type", "application/json" if status < 400 else "application/problem+json")
         self.end_headers()
         self.wfile.write(body if isinstance(body, bytes) else json.dumps(body).encode())
 

@@ -20,6 +20,8 @@ class EmptyNode(http.server.BaseHTTPRequestHandler):
         levels.append(query.get("consistency"))
         body = json.dumps({"items": [], "next": None if "cursor" in query else "more"}).encode()
         self.send_response(200)
+        self.send_header("X-Request-Id", "1")
+        self.send_header("Content-Type", "application/json")
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()
         self.wfile.write(body)

@@ -54,6 +54,7 @@ class Handler(BaseHTTPRequestHandler):
 
     def respond(self, content_type: str, body: str) -> None:
         self.send_response(200)
+        self.send_header("X-Request-Id", "1")
         self.send_header("Content-Type", content_type)
         self.end_headers()
         self.wfile.write(body.encode())

@@ -23,7 +23,8 @@ def test_calls(tmp_path: pathlib.Path) -> None:
     """Tests the blocking and async client APIs, closing, forking, and the Django cache backend."""
     run_tests(tmp_path, "test_calls.py", "test_lifetimes.py", "test_django.py", "test_applications.py",
               "test_listings.py", "test_listing_levels.py", "test_enums.py", "test_outcomes.py", "test_last_attempt.py",
-              "test_late_answers.py", "test_watch_cursors.py", "test_request_counts.py", "-k", "not new_project and not topology_change")
+              "test_late_answers.py", "test_watch_cursors.py", "test_request_counts.py", "test_proxies.py",
+              "-k", "not new_project and not topology_change")
 
 
 def test_held_writes(tmp_path: pathlib.Path) -> None:
