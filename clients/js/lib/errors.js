@@ -42,6 +42,11 @@ class ConditionFailed extends StoreError {
 /** The lock expired or was deleted, or its client was closed, before the work was done. */
 class LockLost extends StoreError {}
 
+/** A response began to arrive, but did not end. Programs see a plain `StoreError`. */
+class IncompleteResponse extends StoreError {
+  name = "StoreError";
+}
+
 /** A minifier renames classes, but not properties. @type {Map<Function, string>} */
 const NAMES = new Map(
   Object.entries({ StoreError, OutOfRange, ConditionFailed, LockLost }).map(([name, kind]) => [
@@ -104,6 +109,7 @@ const isTransient = (error) => error instanceof StoreError && error.isTransient;
 
 module.exports = {
   ConditionFailed,
+  IncompleteResponse,
   LockLost,
   OutOfRange,
   StoreError,

@@ -13,7 +13,8 @@ const { Nodes } = require("./retries.js");
 /** @typedef {{token?: string, caFile?: string}} Credentials */
 /**
  * @typedef {{link: Link, node: number, limit: number, abort: AbortController,
- *   deadlineHeaders?: Record<string, string>, testClusters?: string[]}} Attempt
+ *   deadlineHeaders?: Record<string, string>, testClusters?: string[],
+ *   onHeaders?: () => void}} Attempt
  */
 
 /** The connections to one cluster, and what the client knows about it. */
@@ -43,7 +44,7 @@ class Link {
    * @param {Request} request
    * @param {Attempt} attempt
    */
-  async send(request, { node, limit, abort, deadlineHeaders, testClusters }) {
+  async send(request, { node, limit, abort, deadlineHeaders, testClusters, onHeaders }) {
     const { method, path, headers, body } = request;
     const address = this.addresses[node];
     if (testClusters?.length === 0) throw refusedWrite(address);
@@ -61,6 +62,7 @@ class Link {
       signal: abort.signal,
       attemptTimeout: limit,
     });
+    onHeaders?.();
 
     const error = rest.errorOfOtherServer(address, path, incoming.statusCode, incoming.headers);
     if (!error) return incoming;
@@ -82,12 +84,16 @@ class Link {
   }
 
   /**
-   * Handles an attempt that got no response, and returns the error to report.
+   * Handles an attempt that got no complete response, and returns the error to report.
    * @param {number} node
    * @param {unknown} cause
+   * @param {boolean} wasReceiving Whether a response had begun to arrive.
    */
-  onFailure(node, cause) {
-    const error = rest.errorOfNetwork(this.addresses[node], cause);
+  onFailure(node, cause, wasReceiving) {
+    const address = this.addresses[node];
+    const error = wasReceiving
+      ? rest.errorOfBody(address, cause)
+      : rest.errorOfNetwork(address, cause);
     // The idle connections may be broken too, and each one would waste an attempt.
     if (error.mayBeApplied) this.dropIdleConnections();
 

@@ -1,7 +1,7 @@
 // Requests for many keys: batches and listings.
 "use strict";
 
-const { StoreError, withOutcome } = require("./errors.js");
+const { IncompleteResponse, StoreError, withOutcome } = require("./errors.js");
 const { keyField, keyOf } = require("./keys.js");
 const rest = require("./rest.js");
 const { now } = require("./time.js");
@@ -22,7 +22,7 @@ const KEYS_MAX = 1000;
 const NODE_TIMEOUT_MAX = 60;
 // A node accepts batches of 16 MiB, but a smaller one can finish within a single attempt.
 const LENGTH_MAX = 2 * 2 ** 20;
-// After a slow attempt, little time is left and TCP starts over on a new connection. So the page
+// After a slow download, little time is left and TCP starts over on a new connection. So the page
 // size drops sharply, and then doubles with each page, like TCP's own window.
 const PAGE_SHRINK_FACTOR = 128;
 // If fewer values than this fill a batch's response, they are too large to gain from batching.
@@ -327,9 +327,15 @@ async function* pages(
     const path = () => rest.target("/kv", { ...query, limit: pageSize, ...position });
     const request = { method: "GET", path: path() };
 
-    /** @param {number} elapsed */
-    const onRetry = (elapsed) => {
-      if (elapsed > attemptTimeout / 2) pageSize = Math.ceil(pageSize / PAGE_SHRINK_FACTOR);
+    /**
+     * A node that is slow to find keys shortens the page itself, so silence says nothing about the
+     * page's size.
+     * @param {number} elapsed
+     * @param {StoreError} error
+     */
+    const onRetry = (elapsed, error) => {
+      if (error instanceof IncompleteResponse && elapsed > attemptTimeout / 2)
+        pageSize = Math.ceil(pageSize / PAGE_SHRINK_FACTOR);
       request.path = path();
     };
 

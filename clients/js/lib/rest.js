@@ -2,7 +2,13 @@
 "use strict";
 
 const check = require("./check.js");
-const { ConditionFailed, OutOfRange, StoreError, setMessage } = require("./errors.js");
+const {
+  ConditionFailed,
+  IncompleteResponse,
+  OutOfRange,
+  StoreError,
+  setMessage,
+} = require("./errors.js");
 const { keyOf, keyPath, percentEncode } = require("./keys.js");
 const { fromBase64, randomId, toBase64, toBytes, toText } = require("./platform.js");
 
@@ -344,6 +350,15 @@ function errorOfNetwork(address, cause) {
 }
 
 /**
+ * @param {URL} address
+ * @param {any} cause
+ */
+function errorOfBody(address, cause) {
+  const message = `${address.host}: the response was incomplete: ${cause.message || cause.code}`;
+  return Object.assign(new IncompleteResponse(message), { cause, mayBeApplied: true });
+}
+
+/**
  * Returns a parser that takes the next chunk of a watch stream and returns any complete events.
  */
 function eventReader() {
@@ -372,6 +387,7 @@ module.exports = {
   duration,
   entryOfItem,
   entryOfResponse,
+  errorOfBody,
   errorOfNetwork,
   errorOfOtherServer,
   errorOfProblem,

@@ -2,7 +2,7 @@
 // of its address.
 "use strict";
 
-const { StoreError, setMessage, withOutcome } = require("./errors.js");
+const { IncompleteResponse, StoreError, setMessage, withOutcome } = require("./errors.js");
 const { TIMED_OUT } = require("./platform.js");
 const { isRefusal } = require("./rest.js");
 
@@ -101,10 +101,11 @@ const isWrongAddress = (error) => ["untrusted", "wrong-address"].includes(error.
 
 /**
  * Ranks errors so that the most helpful one is reported. A node's error response beats a wrong
- * address or a proxy's error page, which in turn beat no response at all.
+ * address, a proxy's error page or an incomplete response, which in turn beat no response at all.
  * @param {StoreError} error
  */
 function helpfulness(error) {
+  if (error instanceof IncompleteResponse) return 1;
   if (error.code === "unreachable") return 0;
   if (isWrongAddress(error) || ["unknown", "wrong-cluster"].includes(error.code)) return 1;
   return 2;
@@ -234,7 +235,8 @@ class Attempts {
    * @param {StoreError} error
    */
   #outOfTime(error) {
-    if (error.cause instanceof Error && error.cause.message === TIMED_OUT)
+    const hasTimedOut = error.cause instanceof Error && error.cause.message === TIMED_OUT;
+    if (hasTimedOut && !(error instanceof IncompleteResponse))
       setMessage(error, `no node answered in time: ${error.message}`);
     return withOutcome(error, this.mayBeApplied);
   }

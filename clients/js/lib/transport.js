@@ -348,8 +348,10 @@ class Transport {
           const deadlineHeaders =
             writtenKeys && link.clock.deadlineHeaders(limit, isClockCorrected);
           const testClusters = writtenKeys && this.#testFollower && writableClusters();
+          let isReceiving = false;
+          const onHeaders = () => (isReceiving = true);
           const outcome = await withTimeout(limit, signal, (abort) =>
-            send({ link, node, limit, abort, deadlineHeaders, testClusters }),
+            send({ link, node, limit, abort, deadlineHeaders, testClusters, onHeaders }),
           );
           if ("result" in outcome) {
             this.#succeededAt = now();
@@ -362,7 +364,8 @@ class Transport {
           const { cause } = outcome;
           if (signal?.aborted) break;
           if (cause instanceof RangeError) throw cause; // The platform cannot send this request.
-          const error = cause instanceof StoreError ? cause : link.onFailure(node, cause);
+          const error =
+            cause instanceof StoreError ? cause : link.onFailure(node, cause, isReceiving);
           const elapsed = now() - startedAt;
           if (elapsed > limit / 2) explainSlowUpload(error, request);
           error.mayBeApplied &&= Boolean(writtenKeys);

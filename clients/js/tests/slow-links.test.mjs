@@ -8,8 +8,8 @@ import { collect, numbered, serve } from "./helpers.mjs";
 
 const KEYS = numbered("key", 3000).sort();
 
-/** Lists `KEYS`. It stalls or rejects one request for a page, which it counts from 0. */
-async function fakeNode(t, { stalled, rejected } = {}) {
+/** Lists `KEYS`. It stalls in the middle of a page, and ignores or rejects others. It counts them from 0. */
+async function fakeNode(t, { stalled, ignored = [], rejected } = {}) {
   const pageSizes = [];
   const address = await serve(t, (request, response) => {
     const { pathname, searchParams } = new URL(request.url, "http://localhost");
@@ -24,7 +24,8 @@ async function fakeNode(t, { stalled, rejected } = {}) {
     pageSizes.push(size);
 
     if (number === rejected) response.writeHead(503).end();
-    else if (number !== stalled) sendPage(response, Number(searchParams.get("cursor")), size);
+    else if (number === stalled) response.writeHead(200, { "content-type": "application/json" }).write('{"items":[');
+    else if (!ignored.includes(number)) sendPage(response, Number(searchParams.get("cursor")), size);
   });
 
   const store = connect(address, { timeout: 30, attemptTimeout: 2 });
@@ -83,6 +84,24 @@ test("a page keeps its size after a quick failure", async (t) => {
 
   assert.deepEqual(await collect(store.keys()), KEYS);
   assert.deepEqual(pageSizes, [1000, 1000, 1000, 1000]);
+});
+
+test("a page keeps its size after an attempt without a response", async (t) => {
+  const { store, pageSizes } = await fakeNode(t, { ignored: [0] });
+
+  assert.deepEqual(await collect(store.keys("", { limit: 50 })), KEYS.slice(0, 50));
+  assert.deepEqual(pageSizes, [50, 50]);
+});
+
+test("the error of a slow page does not say that no node answered", async (t) => {
+  const { address } = await fakeNode(t, { stalled: 0, ignored: [1, 2, 3] });
+  const store = connect(address, { timeout: 3, attemptTimeout: 2 });
+
+  const error = await collect(store.keys()).catch((error) => error);
+
+  assert.match(String(error), /^StoreError: .* the response was incomplete/);
+  assert.doesNotMatch(error.message, /no node/);
+  assert.equal(error.code, "unreachable");
 });
 
 test("each address of a host gets time for a distant round trip", async (t) => {

@@ -142,7 +142,11 @@ class AsyncIo:
                 skip_auto_headers=("Content-Type",) if request.method == "PATCH" else None,
                 timeout=aiohttp.ClientTimeout(timeout, ceil_threshold=math.inf),
             ) as response:
-                return Response(response.status, response.headers, await response.read())
+                try:
+                    body = await response.read()
+                except NETWORK_ERRORS as error:
+                    raise address.incomplete_response(error) from error
+                return Response(response.status, response.headers, body)
         except aiohttp.ClientConnectorError as error:
             raise address.error(error.__cause__ or error, was_sent=False) from error
         except NETWORK_ERRORS as error:

@@ -58,7 +58,7 @@ async def run(
         request.body = json_bytes({"ops": batch})
         request.keys = list(itertools.islice(pending, len(batch))) if is_write else ()
 
-    def shrink() -> None:
+    def shrink(_error: StoreError) -> None:
         """Retries with a smaller batch, in case the values are large or the network is slow."""
         nonlocal limit
         limit = max(len(batch) // 8, 1)

@@ -58,6 +58,10 @@ class WrongAddress(StoreError):
     """
 
 
+class IncompleteResponse(StoreError):
+    """A response began to arrive, but did not end."""
+
+
 class TooFewCopies(StoreError):
     """The request needs both of the key's two replicas, but one is unavailable."""
 

@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterable
 
 from . import _batches
 from ._clock import monotonic
+from ._errors import IncompleteResponse, StoreError
 from ._io import Signal
 from ._requests import (
     LISTING_LEVELS,
@@ -24,7 +25,7 @@ from ._value_sizes import folder_of
 # How many large values a call reads at once.
 READS_MAX = 8
 PAGE_SIZE_MAX = 1000
-# After a slow attempt, little time is left and TCP starts over on a new connection. So the page
+# After a slow download, little time is left and TCP starts over on a new connection. So the page
 # size drops sharply, and then doubles with each page, like TCP's own window.
 PAGE_SHRINK_FACTOR = 128
 
@@ -168,9 +169,12 @@ class Listing:
         path = target("/kv", **query, **self.position)
         request = Request("GET", target(path, limit=self.page_size))
 
-        def shrink() -> None:
-            self.page_size = math.ceil(self.page_size / PAGE_SHRINK_FACTOR)
-            request.target = target(path, limit=self.page_size)
+        def shrink(error: StoreError) -> None:
+            # A node that is slow to find keys shortens the page itself, so silence says nothing
+            # about the page's size.
+            if isinstance(error, IncompleteResponse):
+                self.page_size = math.ceil(self.page_size / PAGE_SHRINK_FACTOR)
+                request.target = target(path, limit=self.page_size)
 
         page = await self.transport.request(
             request, lambda response: response.json_with("items"), stop=self.stop, on_slow=shrink

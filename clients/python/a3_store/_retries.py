@@ -5,7 +5,7 @@ import sys
 
 from . import _redirects
 from ._clock import monotonic
-from ._errors import StoreError, TooFewCopies, WrongAddress
+from ._errors import IncompleteResponse, StoreError, TooFewCopies, WrongAddress
 from ._routes import Routes
 from ._settings import Settings
 
@@ -36,7 +36,7 @@ def _helpfulness(error: StoreError) -> int:
     """
     if isinstance(error, TooFewCopies):
         return 3
-    if isinstance(error, WrongAddress) or error.code == "wrong-cluster":
+    if isinstance(error, (WrongAddress, IncompleteResponse)) or error.code == "wrong-cluster":
         return 1
     return 2 if error.status else 0
 

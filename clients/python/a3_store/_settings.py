@@ -7,7 +7,7 @@ import ssl
 from collections.abc import Mapping, Sequence
 from urllib.parse import urlsplit
 
-from ._errors import StoreError, WrongAddress
+from ._errors import IncompleteResponse, StoreError, WrongAddress
 from ._requests import Consistency, Duration, check_level, check_type, header, seconds
 
 # A node keeps the result of an Idempotency-Key for ten minutes. A later retry could be applied
@@ -57,6 +57,12 @@ class Address:
             )
             error = StoreError(f"{self.url}: {reason}")
         error.may_be_applied = was_sent
+        return error
+
+    def incomplete_response(self, cause: BaseException) -> StoreError:
+        reason = str(cause) or "timed out"
+        error = IncompleteResponse(f"{self.url}: the response was incomplete: {reason}")
+        error.may_be_applied = True
         return error
 
 

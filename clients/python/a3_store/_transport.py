@@ -94,12 +94,12 @@ class Transport:
         stop: Signal | None = None,
         timeout: float | None = None,
         node: int | None = None,
-        on_slow: Callable[[], None] | None = None,
+        on_slow: Callable[[StoreError], None] | None = None,
     ) -> T:
         """Retries until `decode` accepts a response, an error is permanent, or time runs out.
 
         The first attempt goes to `node`. After an attempt that was slow to fail, `on_slow` is
-        called and may modify the request.
+        called with its error, and may modify the request.
         """
         settings = self.settings
         routes = self.routes
@@ -142,6 +142,8 @@ class Transport:
                         raise
                     delay = attempts.on_failure(error, elapsed)
                     self._log_retry(error)
+                    if on_slow and was_slow:
+                        on_slow(error)
                 else:
                     routes.identity.on_success(attempts.node, response)
                     if route:
@@ -154,8 +156,6 @@ class Transport:
                 if release_permit:  # Calls that keep failing must not block the others.
                     release_permit()
                     release_permit = None
-                if on_slow and was_slow:
-                    on_slow()
                 if delay:
                     await self.io.wait(stop, timeout=delay)
             raise closed_error()

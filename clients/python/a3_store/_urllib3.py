@@ -8,6 +8,7 @@ import queue
 import socket
 import ssl
 import threading
+from collections.abc import Iterator
 from typing import Any
 
 import urllib3
@@ -66,11 +67,12 @@ class Pool(urllib3.HTTPConnectionPool):
         self._is_retired = False
         self._requests_in_flight: set[object] = set()
 
-    def urlopen(self, *arguments: Any, **options: Any) -> Any:
+    @contextlib.contextmanager
+    def in_use(self) -> Iterator[None]:
         request = object()
         try:
             self._requests_in_flight.add(request)
-            return super().urlopen(*arguments, **options)
+            yield
         finally:
             self._requests_in_flight.discard(request)
             self._drain_if_unused()
@@ -155,17 +157,19 @@ class BlockingIo:
                 return _open_stream(address, path, headers, timeout)
 
             pool = self.pools.get(owner) or self.pools.setdefault(owner, _new_pool(address))
-            response = pool.urlopen(
-                request.method,
-                path,
-                request.body,
-                headers,
-                retries=False,
-                redirect=False,
-                assert_same_host=False,
-                timeout=timeout,
-            )
-            return Response(response.status, response.headers, response.data)
+            with pool.in_use():
+                response = pool.urlopen(
+                    request.method,
+                    path,
+                    request.body,
+                    headers,
+                    retries=False,
+                    redirect=False,
+                    assert_same_host=False,
+                    timeout=timeout,
+                    preload_content=False,
+                )
+                return Response(response.status, response.headers, _read_body(address, response))
         except NETWORK_ERRORS as error:
             raise address.error(
                 error.__cause__ or error, was_sent=not isinstance(error, ConnectTimeoutError)
@@ -207,6 +211,13 @@ def _new_pool(address: Address) -> Pool:
     if address.tls:
         return TlsPool(address.host, address.port, maxsize=CONNECTIONS_MAX, ssl_context=address.tls)
     return Pool(address.host, address.port, maxsize=CONNECTIONS_MAX)
+
+
+def _read_body(address: Address, response: urllib3.BaseHTTPResponse) -> bytes:
+    try:
+        return response.read()
+    except NETWORK_ERRORS as error:
+        raise address.incomplete_response(error.__cause__ or error) from error
 
 
 def _open_stream(address: Address, path: str, headers: dict[str, str], timeout: float) -> Response:

@@ -16,12 +16,13 @@ KEYS = [f"{number:04}" for number in range(3000)]
 
 
 class FakeNode(ThreadingHTTPServer):
-    """Lists `KEYS`. It stalls or rejects some requests for a page, which it counts from 0."""
+    """Lists `KEYS`. It stalls in the middle of some pages, and ignores or rejects others. It counts them from 0."""
 
     def __init__(self) -> None:
         super().__init__(("127.0.0.1", 0), Handler)
         self.page_sizes: list[int] = []
         self.stalled: set[int] = set()
+        self.ignored: set[int] = set()
         self.rejected: set[int] = set()
 
 
@@ -39,6 +40,9 @@ class Handler(BaseHTTPRequestHandler):
         self.server.page_sizes.append(int(query["limit"]))
 
         if number in self.server.stalled:
+            self.respond("application/json", '{"items":[')
+            self.wait_for_disconnect()
+        elif number in self.server.ignored:
             self.wait_for_disconnect()
         elif number in self.server.rejected:
             self.send_error(503)
@@ -103,3 +107,21 @@ def test_page_keeps_its_size_after_a_quick_failure(node: FakeNode, store: a3_sto
 
     assert list(store.keys()) == KEYS
     assert node.page_sizes == [1000] * 4
+
+
+def test_page_keeps_its_size_after_an_attempt_without_a_response(node: FakeNode, store: a3_store.Store) -> None:
+    node.ignored = {0}
+
+    assert list(store.keys(limit=50)) == KEYS[:50]
+    assert node.page_sizes == [50, 50]
+
+
+def test_error_of_a_slow_page_does_not_say_that_no_node_answered(node: FakeNode, connect: Connect) -> None:
+    node.stalled, node.ignored = {0}, set(range(1, 10))
+    store = connect(f"127.0.0.1:{node.server_port}", timeout=3, attempt_timeout=2)
+
+    with pytest.raises(a3_store.StoreError, match="the response was incomplete") as raised:
+        list(store.keys())
+
+    assert "no node" not in str(raised.value)
+    assert raised.value.code == "unreachable"
