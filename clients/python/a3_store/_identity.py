@@ -54,8 +54,9 @@ class ClusterIdentity:
 
         return StoreError(
             f"421 wrong-cluster: {self._addresses[node].url} belongs to another cluster than the "
-            "one that this client has been using. Start that one again, or set A3_HOST to the "
-            "nodes of a single cluster and create a new client",
+            "one that this client has been using. If the cluster was rebuilt, restart the "
+            "application or create a new client. Otherwise, start the original cluster again, "
+            "and list only its nodes in A3_HOST",
             421,
             "wrong-cluster",
         )

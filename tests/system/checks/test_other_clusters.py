@@ -273,5 +273,6 @@ def test_failover(tmp_path: pathlib.Path, language: str) -> None:
                 errors = read_and_write()
                 assert errors.count("wrong-cluster") == 2, errors
                 assert "A3_HOST" in errors
+                assert errors.count("If the cluster was rebuilt, restart the application") == 2, errors
 
         check(neighbor.get("key").status == 404, "the neighbor is untouched")
