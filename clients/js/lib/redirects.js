@@ -103,6 +103,26 @@ function begin(variables) {
   return () => publish(state.active.filter((other) => other !== redirect));
 }
 
+/**
+ * If a running test cluster has this address, calls `listener` when that cluster closes. Returns
+ * the function that cancels this.
+ * @param {URL} address
+ * @param {() => void} listener
+ * @returns {() => void}
+ */
+function onClusterClosed({ origin }, listener) {
+  const redirect = state.active.find(({ variables }) =>
+    variables.A3_HOST.split(",").includes(origin),
+  );
+  if (!redirect) return () => {};
+
+  const onChange = () => {
+    if (!state.active.includes(redirect)) listener();
+  };
+  listeners.add(onChange);
+  return () => listeners.delete(onChange);
+}
+
 /** From now on, this process and its new children write only to test clusters. */
 function confineWrites() {
   if (state.outerClusters) return;
@@ -179,6 +199,7 @@ module.exports = {
   begin,
   confineWrites,
   listeners,
+  onClusterClosed,
   refusedWrite,
   testVariables,
   writableClusters,

@@ -7,7 +7,7 @@ const { keyOf } = require("./keys.js");
 const { Lease, elect } = require("./lock.js");
 const { batch, entries, pages, readMany } = require("./many.js");
 const { toBytes } = require("./platform.js");
-const { Follower, listeners } = require("./redirects.js");
+const { Follower, onClusterClosed } = require("./redirects.js");
 const rest = require("./rest.js");
 const { withEnvironment } = require("./settings.js");
 const { now, onAbort, backoff } = require("./time.js");
@@ -387,6 +387,7 @@ class Store {
     const lease = this.#leaseFactory(key, ttl, holder, consistency)();
     check.argument("work", work);
 
+    const unlisten = this.#closeAfterTest(lease);
     this.#tasks.add(lease);
     return lease
       .run(
@@ -396,7 +397,10 @@ class Store {
         },
         { wait },
       )
-      .finally(() => this.#tasks.delete(lease));
+      .finally(() => {
+        this.#tasks.delete(lease);
+        unlisten();
+      });
   }
 
   /**
@@ -444,7 +448,6 @@ class Store {
   watch(prefix = "", options = {}) {
     const { cursor, signal } = checkWatch(prefix, options, "cursor", "signal");
     const watch = this.#watch(prefix);
-    onAbort(watch.signal, this.#closeAfterTest(watch));
 
     return (
       /** @returns {AsyncGenerator<Change>} */ async function* () {
@@ -486,16 +489,12 @@ class Store {
   }
 
   /**
-   * If a task was started during a test, closes it when the test ends so that it cannot reach real
-   * data. Returns a function that unregisters the task.
+   * If a task was started on a test cluster, closes it with that cluster, so that it reaches neither
+   * real data nor the next test. Returns a function that unregisters the task.
    * @param {{close(): unknown}} task
-   * @returns {() => void}
    */
   #closeAfterTest(task) {
-    const { link } = this.#transport;
-    const end = () => this.#transport.hasLeftTest(link) && task.close();
-    listeners.add(end);
-    return () => listeners.delete(end);
+    return onClusterClosed(this.#transport.link.addresses[0], () => task.close());
   }
 
   /** @param {string} prefix */
@@ -503,6 +502,7 @@ class Store {
     const watch = new Watch(this.#transport, prefix);
     this.#tasks.add(watch);
     onAbort(watch.signal, () => this.#tasks.delete(watch));
+    onAbort(watch.signal, this.#closeAfterTest(watch));
     return watch;
   }
 

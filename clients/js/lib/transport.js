@@ -109,14 +109,6 @@ class Transport {
     return this.#redirected.link;
   }
 
-  /**
-   * Whether `link` belongs to a test cluster and the client is now back on real data.
-   * @param {Link} link
-   */
-  hasLeftTest(link) {
-    return link !== this.#ownLink && this.link === this.#ownLink;
-  }
-
   close() {
     this.#closeCount++;
     this.#ownLink.dropIdleConnections();

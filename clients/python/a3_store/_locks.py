@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
+from . import _redirects
 from . import _requests as requests
 from ._clock import monotonic
 from ._errors import LockLost, StoreError, closed_error, log
@@ -15,7 +16,6 @@ from ._io import Signal, block
 from ._lock_waiter import LockWaiter, Refusal
 from ._requests import Consistency, Duration, Request
 from ._responses import sortable
-from ._routes import Routes
 from ._transport import HEDGE_DELAY, Transport
 
 # The longest that `close()` waits for work to stop and its lock to be released, in seconds.
@@ -106,6 +106,7 @@ class Lease:
         self.io = transport.io
         self.options = options
         self._routes = transport.routes
+        self._test = transport.current_test()
         self._stop = campaign or transport.closing
         self._survives_close = not (campaign or transport.settings.cancel_on_close)
 
@@ -129,8 +130,12 @@ class Lease:
     @property
     def remaining(self) -> float:
         """How many more seconds the lock is guaranteed to be held."""
-        is_invalid = self.ended.is_set or self._routes is not self.transport.routes
-        return 0 if is_invalid else self.expiry.remaining
+        return 0 if self.ended.is_set or self._has_left_cluster else self.expiry.remaining
+
+    @property
+    def _has_left_cluster(self) -> bool:
+        """Whether the client has switched to or from a test cluster, or that cluster has closed."""
+        return self._routes is not self.transport.routes or _redirects.has_ended(self._test)
 
     @property
     def is_working(self) -> bool:
@@ -225,7 +230,7 @@ class Lease:
         """Tries to acquire the lock, or renews it."""
         key = self.options.key
         ttl = self.options.ttl
-        if self.ended.is_set or self._routes is not self.transport.routes:
+        if self.ended.is_set or self._has_left_cluster:
             raise closed_error()
 
         if self.version:
@@ -273,7 +278,7 @@ class Lease:
     async def _delete(self) -> None:
         if self.is_working:
             await self.io.wait(self.work_done, timeout=max(self.expiry.remaining, 0))
-        if self.is_working or self._routes is not self.transport.routes:
+        if self.is_working or self._has_left_cluster:
             return  # The lock expires by itself.
 
         pending = self._pending
@@ -325,7 +330,7 @@ class Campaign:
 
         self._lease = Lease(transport, options, self._stop)
         self._lock: Lock | None = None
-        transport.io.spawn(self._run(transport.routes), self._stop)
+        transport.io.spawn(self._run(transport.current_test()), self._stop)
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self._options.key!r} is_leader={self.is_leader}>"
@@ -344,7 +349,7 @@ class Campaign:
         self._stop.set()
         await release_all([self._lease])
 
-    async def _run(self, first_routes: Routes) -> None:
+    async def _run(self, test: _redirects.Redirect | None) -> None:
         io = self._transport.io
         last_code = None
         while not self._stop.is_set:
@@ -371,7 +376,7 @@ class Campaign:
 
             await io.wait(lease.work_done, self._stop)  # The work of two terms must not overlap.
             await io.wait(self._stop, timeout=CAMPAIGN_DELAY)
-            if self._transport.has_left_test(first_routes):
+            if _redirects.has_ended(test):
                 self._stop.set()
             if not self._stop.is_set:
                 self._lease = Lease(self._transport, self._options, self._stop)

@@ -59,6 +59,18 @@ class Redirect:
         restore_environment()
 
 
+def find(url: str) -> Redirect | None:
+    """Returns the redirect of the running test cluster that has this address."""
+    for redirect in active:
+        if url in redirect.variables["A3_HOST"].split(","):
+            return redirect
+    return None
+
+
+def has_ended(redirect: Redirect | None) -> bool:
+    return redirect is not None and redirect not in active
+
+
 def restore_environment() -> None:
     """Gives each variable that names a closed cluster the value that it had before that cluster.
 

@@ -75,9 +75,9 @@ class Transport:
             log.warning("switching to the test cluster at %s", addresses[0].url)
         return self._redirected[1]
 
-    def has_left_test(self, routes: Routes) -> bool:
-        """Whether `routes` belongs to a test cluster and the client is now back on real data."""
-        return routes is not self._own_routes and self.routes is self._own_routes
+    def current_test(self) -> _redirects.Redirect | None:
+        """Returns the test cluster in use. A task that starts now must stop when it closes."""
+        return _redirects.find(self.routes.addresses[0].url)
 
     @property
     def closing(self) -> Signal:
@@ -230,8 +230,9 @@ class Transport:
         """
         done = Signal(stop)
         deadline = monotonic() + timeout
-        count = len(self.routes.addresses)
-        first = self.routes.choose(self._route(request))
+        routes = self.routes
+        count = len(routes.addresses)
+        first = routes.choose(self._route(request))
         # A node may forward the write to the unresponsive one, but avoids it afterward. That makes
         # it worth trying the same node twice.
         others = itertools.cycle([node for node in range(count) if node != first] or [first])
@@ -239,7 +240,8 @@ class Transport:
         request.answered_by = None
 
         try:
-            while not stop.is_set:
+            # A copy must not follow the client to another test's cluster.
+            while not stop.is_set and routes is self.routes:
                 running = [job for job in jobs if not job.is_set]
                 for job in jobs:
                     if job.is_set and not job.error:

@@ -87,8 +87,9 @@ class Watch:
         self.prefix = prefix
         self.stop = Signal(transport.closing)
         self.fresh_until = -math.inf
-        self.routes = self._first_routes = transport.routes
+        self.routes = transport.routes
         """The cluster that is being watched."""
+        self._test = transport.current_test()
         self.known: dict[str, tuple[str, int]] = {}
         """The version and value hash of each reported key. A restore can reuse a version."""
         self._pending_events: dict[str, PendingEvent] = {}
@@ -112,9 +113,6 @@ class Watch:
     async def changes(self) -> Iterator[Change] | None:
         """Waits for changes. Returns None once the watch is stopped."""
         updates = await self.updates()
-        if self.transport.has_left_test(self._first_routes):
-            self.stop.set()
-
         if updates is None:
             return None
         return (change for change, _ in updates if not self.stop.is_set)
@@ -136,12 +134,16 @@ class Watch:
         # Run this as a job, so that an unresponsive node cannot delay stopping the watch.
         job = self.io.spawn(self._advance(), self.stop)
         await self.io.wait(job, self.stop)
+        if _redirects.has_ended(self._test):
+            self.stop.set()
         return None if self.stop.is_set else job.result()
 
     async def _advance(self) -> Updates:
         updates: Updates = []
         while not (updates or self.stop.is_set):
             redirected = _redirects.next_change()
+            if _redirects.has_ended(self._test):
+                break
             if self.routes is not self.transport.routes:
                 self._disconnect()
                 self.routes = self.transport.routes
