@@ -24,10 +24,20 @@ def redirect_new_workers() -> None:
 
 
 def stop_reused_workers() -> None:
-    """Makes joblib start new workers, because those that it keeps cannot be redirected."""
+    """Makes joblib start new workers, because those that it keeps cannot be redirected.
+
+    Outside pytest, they would even write to the cluster that was in use when they started.
+    """
     loky = sys.modules.get("joblib.externals.loky.reusable_executor")
-    if executor := getattr(loky, "_executor", None):
-        executor.shutdown()
+    executor = getattr(loky, "_executor", None)
+    if executor is None or not executor._processes:
+        return
+
+    # A `with Parallel()` block may still need the executor, so it must not be shut down. It starts
+    # its missing workers when it gets the next task.
+    worker_count = executor._max_workers
+    executor._resize(0)
+    executor._max_workers = worker_count
 
 
 class _Inheritance:

@@ -114,6 +114,8 @@ class Cluster:
         if "a3_store._pytest_plugin" in sys.modules:
             confine_writes()
 
+        stop_reused_workers()  # They exit while the nodes start.
+
         self._binary = _require_binary()
         self._base_env = {
             name: value for name, value in os.environ.items() if name not in VARIABLES
@@ -152,7 +154,6 @@ class Cluster:
         self._stores: list[a3_store.Store] = []
         self._redirect = Redirect(self.env)
         redirect_new_workers()  # Again, because a worker replaces its Process after its imports.
-        stop_reused_workers()
 
     def __repr__(self) -> str:
         state = "running" if self._process.poll() is None else "closed"

@@ -83,6 +83,16 @@ for _ in range(2):
         store.put("shop/a", "")
         in_workers(app.clear)
         assert not store.exists("shop/a")
+
+with joblib.Parallel(2) as pool:
+    pool([joblib.delayed(os.getpid)()])
+    for _ in range(2):
+        with Cluster(nodes=1) as cluster:
+            store = cluster.connect(timeout=30)
+            store.put("shop/a", "")
+            pool(joblib.delayed(app.clear)() for _ in range(2))
+            assert not store.exists("shop/a")
+    pool([joblib.delayed(os.getpid)()])
 """
 EXPLICIT = """
 import os, subprocess, a3_store
