@@ -1,6 +1,5 @@
 // Tasks that a test leaves open stop with its cluster.
 
-import assert from "node:assert/strict";
 import { execFile } from "node:child_process";
 import test from "node:test";
 import { promisify } from "node:util";

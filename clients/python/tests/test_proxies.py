@@ -1,7 +1,7 @@
 """A proxy's own responses are not taken for a node's, and keys have paths that proxies leave alone."""
 
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
@@ -49,7 +49,9 @@ def proxy() -> Iterator[Proxy]:
 def test_response_of_a_proxy_is_no_result(proxy: Proxy, connect: Connect, status: int, headers: dict[str, str]) -> None:
     proxy.status, proxy.headers = status, headers
     store = connect(proxy.address, timeout=30)
-    calls = [store.get, store.exists, store.mirror, lambda key: store.swap(key, None, ""), lambda key: store.get_many([key])]
+    calls: list[Callable[[str], object]] = [
+        store.get, store.exists, store.mirror, lambda key: store.swap(key, None, ""), lambda key: store.get_many([key]),
+    ]
 
     for call in calls:
         error = pytest.raises(StoreError, call, "key").value

@@ -3,6 +3,9 @@ export class ConditionFailed extends StoreError {
     /** The current version, if the key has a value. @type {string | undefined} */
     version: string | undefined;
 }
+/** A response began to arrive, but did not end. Programs see a plain `StoreError`. */
+export class IncompleteResponse extends StoreError {
+}
 /** The lock expired or was deleted, or its client was closed, before the work was done. */
 export class LockLost extends StoreError {
 }
