@@ -3,10 +3,14 @@
 // A request that started before a logout may save its session afterward. A conditional write would
 // prevent that, but with two replicas it fails while a node is down. So a logout writes a marker
 // under a second key, and any session that has a marker is ignored.
+//
+// Extending a session is a conditional write too. Its fallback must not write the session's key,
+// where it could overwrite a concurrent save. So it writes a copy under a third key, which takes
+// over once the session has expired. Saves and logouts delete the copy.
 "use strict";
 
 const session = require("express-session");
-const { hashIfTooLong, clampTtl } = require("./lib/adapters.js");
+const { PendingWrites, clampTtl, hashIfTooLong } = require("./lib/adapters.js");
 const check = require("./lib/check.js");
 const { isTransient } = require("./lib/errors.js");
 const { GatheredCalls } = require("./lib/gather.js");
@@ -15,9 +19,14 @@ const { now } = require("./lib/time.js");
 const { transports } = require("./lib/transport.js");
 
 /** @import { SessionData } from "express-session" */
+/** @import { Entry } from "./index.js" */
 /** @template T @typedef {(error: any, result?: T) => void} Callback */
 
 const DAY = 86_400;
+// The suffixes of a session's other keys. None may be longer than the marker's, which determines
+// the IDs that are hashed.
+const MARKER = "/ended";
+const COPY = "/copy";
 // How long a response waits for a touch, in seconds.
 const TOUCH_TIMEOUT = 0.8;
 // How long touches are skipped after one fails, in seconds.
@@ -51,8 +60,8 @@ class SessionStore extends session.Store {
   #prefix;
   #ttl;
   #skipTouchUntil = 0;
-  /** The saves and logouts in progress, by session ID. @type {Map<string, Promise<unknown>>} */
-  #writes = new Map();
+  /** The saves and logouts in progress, by session ID. */
+  #writes = new PendingWrites();
 
   /**
    * @param {{store?: import("./index.js").Store, prefix?: string, ttl?: number}} options `ttl` is
@@ -79,11 +88,8 @@ class SessionStore extends session.Store {
     return reply(callback, async () => {
       // express-session sends the headers before it saves, so a browser that follows a redirect can
       // be back before the save has finished.
-      await this.#writes.get(id);
-      const found = await this.#store.getMany([this.#key(id), this.#logoutMarkerKey(id)]);
-      return found.has(this.#logoutMarkerKey(id))
-        ? null
-        : (found.get(this.#key(id))?.json() ?? null);
+      await this.#writes.settled(id);
+      return (await this.#find(id))?.json() ?? null;
     });
   }
 
@@ -94,7 +100,7 @@ class SessionStore extends session.Store {
    */
   set(id, data, callback) {
     return reply(callback, async () =>
-      this.#track(id, this.#save(id, JSON.stringify(data), this.#ttlOf(data))),
+      this.#writes.track(id, this.#save(id, JSON.stringify(data), this.#ttlOf(data))),
     );
   }
 
@@ -107,22 +113,10 @@ class SessionStore extends session.Store {
     return reply(callback, async () => {
       const key = this.#key(id);
       const ttl = this.#ttlOf(data);
-      let entry = await this.#store.get(key);
-      if (!entry || this.#needsNoTouch(entry, ttl)) return;
+      const entry = await this.#store.get(key);
+      if (entry && (this.#needsNoTouch(entry, ttl) || (await this.#tryTouch(key, ttl)))) return;
 
-      if (now() >= this.#skipTouchUntil) {
-        try {
-          return void (await this.#store.touch(key, ttl, { timeout: TOUCH_TIMEOUT }));
-        } catch (error) {
-          if (!isTransient(error)) throw error;
-          this.#skipTouchUntil = now() + TOUCH_COOLDOWN;
-          entry = await this.#store.get(key);
-        }
-      }
-
-      // A touch needs a majority of the replicas, so fall back to a plain write. That could
-      // overwrite a concurrent request's save, so wait until 10% of the TTL has passed.
-      if (entry && this.#remainingTtl(entry) < ttl * 0.9) await this.#save(id, entry.value, ttl);
+      await this.#extendCopy(key, ttl);
     });
   }
 
@@ -131,7 +125,7 @@ class SessionStore extends session.Store {
    * @param {Callback<void>} [callback]
    */
   destroy(id, callback) {
-    return reply(callback, async () => this.#track(id, this.#logOut(id)));
+    return reply(callback, async () => this.#writes.track(id, this.#logOut(id)));
   }
 
   /** @param {Callback<Record<string, SessionData>>} [callback] */
@@ -152,26 +146,75 @@ class SessionStore extends session.Store {
     });
   }
 
-  /**
-   * @param {string} id
-   * @param {Promise<void>} write
-   */
-  #track(id, write) {
-    const all = Promise.allSettled([this.#writes.get(id), write]).then(() => {
-      if (this.#writes.get(id) === all) this.#writes.delete(id);
-    });
-    this.#writes.set(id, all);
-    return write;
-  }
-
   /** @param {string} id */
   #key(id) {
-    return this.#prefix + hashIfTooLong(encodeURIComponent(check.key(id)), `${this.#prefix}/ended`);
+    return this.#prefix + hashIfTooLong(encodeURIComponent(check.key(id)), this.#prefix + MARKER);
   }
 
-  /** @param {string} id */
-  #logoutMarkerKey(id) {
-    return `${this.#key(id)}/ended`;
+  /**
+   * Returns the session or its copy, unless it has ended.
+   * @param {string} id
+   */
+  async #find(id) {
+    const key = this.#key(id);
+    let state = await this.#read(key);
+    // The keys are not read at one instant, so a save may have replaced the copy in between.
+    if (!state.entry && !state.copy && !state.hasEnded) state = await this.#read(key);
+
+    return state.hasEnded ? undefined : (state.entry ?? state.copy);
+  }
+
+  /** @param {string} key */
+  async #read(key) {
+    const found = await this.#store.getMany([key, key + COPY, key + MARKER]);
+    return {
+      entry: found.get(key),
+      copy: found.get(key + COPY),
+      hasEnded: found.has(key + MARKER),
+    };
+  }
+
+  /**
+   * Returns whether the session's own key has got the new expiry time.
+   * @param {string} key
+   * @param {number} ttl
+   */
+  async #tryTouch(key, ttl) {
+    if (now() < this.#skipTouchUntil) return false;
+
+    try {
+      if (!(await this.#store.touch(key, ttl, { timeout: TOUCH_TIMEOUT }))) return false;
+    } catch (error) {
+      if (!isTransient(error)) throw error;
+      this.#skipTouchUntil = now() + TOUCH_COOLDOWN;
+      return false;
+    }
+
+    await this.#deleteCopy(key);
+    return true;
+  }
+
+  /**
+   * @param {string} key
+   * @param {number} ttl
+   */
+  async #extendCopy(key, ttl) {
+    const { entry, copy, hasEnded } = await this.#read(key);
+    const source = entry ?? copy;
+    if (!source || hasEnded) return;
+    if (copy?.text() === source.text() && this.#needsNoTouch(copy, ttl)) return;
+
+    await this.#store.put(key + COPY, source.value, { ttl, contentType: "application/json" });
+
+    // A save or a logout may have looked for the copy before it was there.
+    const after = await this.#read(key);
+    if (after.hasEnded || (after.entry && after.entry.text() !== source.text()))
+      await this.#store.delete(key + COPY);
+  }
+
+  /** @param {string} key */
+  async #deleteCopy(key) {
+    if (await this.#gathered.exists(key + COPY)) await this.#store.delete(key + COPY);
   }
 
   /** The cluster's clock, which expiry times follow. A wrapped client does not expose it. */
@@ -180,7 +223,7 @@ class SessionStore extends session.Store {
   }
 
   /**
-   * @param {import("./index.js").Entry} entry
+   * @param {Entry} entry
    * @param {number} ttl
    */
   #needsNoTouch(entry, ttl) {
@@ -188,7 +231,7 @@ class SessionStore extends session.Store {
     return this.#clock?.isLearned && change < ttl * TOUCH_CHANGE_MIN;
   }
 
-  /** @param {import("./index.js").Entry} entry */
+  /** @param {Entry} entry */
   #remainingTtl({ expiresAt }) {
     const time = this.#clock?.time ?? Date.now() / 1000;
     return Number(expiresAt ?? Infinity) / 1000 - time;
@@ -203,18 +246,24 @@ class SessionStore extends session.Store {
 
   /**
    * @param {string} id
-   * @param {string | Uint8Array} json
+   * @param {string} json
    * @param {number} ttl
    */
   async #save(id, json, ttl) {
-    await this.#store.put(this.#key(id), json, { ttl, contentType: "application/json" });
-    if (await this.#store.exists(this.#logoutMarkerKey(id)))
-      await this.#store.delete(this.#key(id));
+    const key = this.#key(id);
+    await this.#store.put(key, json, { ttl, contentType: "application/json" });
+
+    const [hasEnded] = await Promise.all([
+      this.#gathered.exists(key + MARKER),
+      this.#deleteCopy(key),
+    ]);
+    if (hasEnded) await this.#store.delete(key);
   }
 
   /** @param {string} id */
   async #logOut(id) {
-    await this.#end(id, (await this.#store.get(this.#key(id)))?.json());
+    const { entry, copy } = await this.#read(this.#key(id));
+    await this.#end(id, (entry ?? copy)?.json());
   }
 
   /**
@@ -222,12 +271,14 @@ class SessionStore extends session.Store {
    * @param {SessionData | undefined} data
    */
   async #end(id, data) {
+    const key = this.#key(id);
+
     // The marker must outlive the session, in case a process dies halfway through `#save`.
     const maxAge = data?.cookie?.originalMaxAge ?? 0;
-    await this.#gathered.put(this.#logoutMarkerKey(id), "", {
+    await this.#gathered.put(key + MARKER, "", {
       ttl: clampTtl((maxAge > 0 ? maxAge / 1000 : this.#ttl) + DAY),
     });
-    await this.#gathered.delete(this.#key(id));
+    await Promise.all([this.#gathered.delete(key), this.#gathered.delete(key + COPY)]);
   }
 
   /** @returns {Promise<[string, SessionData][]>} */
@@ -236,9 +287,11 @@ class SessionStore extends session.Store {
     for await (const entry of this.#store.list(this.#prefix))
       found.set(entry.key.slice(this.#prefix.length), entry);
 
-    return [...found]
-      .filter(([id]) => !id.includes("/") && !found.has(`${id}/ended`))
-      .map(([id, entry]) => [decodeURIComponent(id), entry.json()]);
+    const ids = new Set([...found.keys()].map((name) => name.split("/")[0]));
+    return [...ids].flatMap((id) => {
+      const entry = found.get(id) ?? found.get(id + COPY);
+      return entry && !found.has(id + MARKER) ? [[decodeURIComponent(id), entry.json()]] : [];
+    });
   }
 }
 

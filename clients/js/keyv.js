@@ -2,12 +2,14 @@
 "use strict";
 
 const { EventEmitter } = require("node:events");
-const { hashIfTooLong, clampTtl } = require("./lib/adapters.js");
+const { PendingWrites, clampTtl, hashIfTooLong } = require("./lib/adapters.js");
 const check = require("./lib/check.js");
-const { StoreError, isTransient } = require("./lib/errors.js");
-const { GatheredCalls } = require("./lib/gather.js");
+const { CLAIM_PREFIX, Deletion } = require("./lib/deletion.js");
+const { StoreError } = require("./lib/errors.js");
+const { GatheredCalls, directTransport } = require("./lib/gather.js");
 const rest = require("./lib/rest.js");
 const { connect } = require("./lib/store.js");
+const { now } = require("./lib/time.js");
 const { transports } = require("./lib/transport.js");
 
 // The value of a hashed key is `[key, value]` with this type, so that `iterator` can return the
@@ -15,6 +17,8 @@ const { transports } = require("./lib/transport.js");
 const PAIR_CONTENT_TYPE = "application/vnd.a3.keyv-pair+json";
 // How many seconds a conditional delete may take. This leaves time to retry after a stall.
 const CONDITIONAL_DELETE_TIMEOUT = 3;
+// For how many seconds a failed `set` is expected to appear after all.
+const FAILED_SET_SECONDS = 60;
 
 /** @param {import("./index.js").Entry | undefined} entry */
 const valueOf = (entry) =>
@@ -53,6 +57,8 @@ class KeyvStore extends EventEmitter {
   #gathered;
   #prefix;
   #ownsStore;
+  #pendingSets = new PendingWrites();
+  #setFailedAt = -Infinity;
 
   /** @param {{store?: import("./index.js").Store, prefix?: string}} options */
   constructor(options = {}) {
@@ -88,6 +94,11 @@ class KeyvStore extends EventEmitter {
   /** With `useKeyPrefix: false`, Keyv leaves it to the adapter to keep namespaces apart. */
   get #namespacePrefix() {
     return `${this.#prefix}${encodeURIComponent(this.namespace ?? "")}/`;
+  }
+
+  /** Where a3-store 0.5.0 and older kept all of Keyv 6's entries. */
+  get #unmigratedPrefix() {
+    return `${this.#prefix}/`;
   }
 
   /**
@@ -126,6 +137,16 @@ class KeyvStore extends EventEmitter {
    */
   async set(key, value, ttl) {
     const name = this.#key(key);
+    return this.#pendingSets.track(name, this.#put(name, key, value, ttl));
+  }
+
+  /**
+   * @param {string} name
+   * @param {string} key
+   * @param {string} value
+   * @param {number | undefined} ttl
+   */
+  async #put(name, key, value, ttl) {
     const options = { ttl: ttl && ttl < Infinity ? clampTtl(ttl / 1000) : undefined };
 
     try {
@@ -137,7 +158,9 @@ class KeyvStore extends EventEmitter {
         });
       return true;
     } catch (error) {
+      if (error instanceof StoreError && error.mayBeApplied) this.#setFailedAt = now();
       if (!(error instanceof StoreError && error.status === 413)) throw error;
+
       this.#warn(`a value is too large, so it is not cached: ${error.message}`);
       await this.#store.delete(name); // Otherwise reads would return the outdated value.
       return false;
@@ -151,22 +174,29 @@ class KeyvStore extends EventEmitter {
    */
   async delete(key) {
     const name = this.#key(key);
-    const hasRemoved =
-      (await this.#gathered.exists(name)) && (await this.#tryConditionalDelete(name));
+    const prefix = this.#namespacePrefix;
+    await this.#pendingSets.settled(name);
 
-    // Only a plain delete works without a majority of the replicas, and wins over a delayed `set`.
-    await this.#gathered.delete(name);
-    return hasRemoved;
+    const version = await this.#gathered.versionOf(name);
+    if (version) return new Deletion(this.#gathered, prefix, name).run(version);
+
+    if (await this.#needsTombstone(key)) await this.#gathered.delete(name);
+    return false;
   }
 
-  /** @param {string} name */
-  async #tryConditionalDelete(name) {
-    try {
-      return await this.#gathered.deleteIfExists(name);
-    } catch (error) {
-      if (isTransient(error)) return false;
-      throw error;
-    }
+  /**
+   * Whether a key that seems to be absent could still get a value from before its deletion. Only
+   * then is a tombstone worth the risk of erasing what another client is just setting.
+   * @param {string} key
+   */
+  async #needsTombstone(key) {
+    if (now() < this.#setFailedAt + FAILED_SET_SECONDS) return true;
+    if (transports.get(this.#store)?.consistency === "one") return true;
+    if (!this.namespace || !this.#keyv6Count) return false;
+
+    // `migrateNamespace` would bring this entry back.
+    const oldPrefix = this.#unmigratedPrefix;
+    return this.#gathered.exists(oldPrefix + hashIfTooLong(`${this.namespace}::${key}`, oldPrefix));
   }
 
   async clear() {
@@ -177,7 +207,9 @@ class KeyvStore extends EventEmitter {
   /** @returns {AsyncGenerator<string[], void>} */
   async *iterator() {
     const prefix = this.#namespacePrefix;
-    for await (const entry of this.#store.list(prefix)) yield pairOf(entry, prefix);
+    for await (const entry of this.#store.list(prefix)) {
+      if (!entry.key.startsWith(prefix + CLAIM_PREFIX)) yield pairOf(entry, prefix);
+    }
   }
 
   /**
@@ -186,7 +218,7 @@ class KeyvStore extends EventEmitter {
    */
   async migrateNamespace() {
     if (!this.namespace) return 0;
-    const oldPrefix = `${this.#prefix}/`;
+    const oldPrefix = this.#unmigratedPrefix;
     const keyPrefix = `${this.namespace}::`;
 
     let movedCount = 0;
@@ -211,8 +243,9 @@ class KeyvStore extends EventEmitter {
    * @param {string} key
    */
   async #wasWritten(key) {
-    const transport = transports.get(this.#store);
-    if (!transport) throw new TypeError("migrateNamespace() needs a store that is not wrapped");
+    const transport = directTransport(this.#store);
+    if (!transport)
+      throw new TypeError("migrateNamespace() needs a store that is not wrapped or overridden");
 
     const response = await transport.request(rest.read(this.#key(key), {}));
     return Boolean(response.headers["a3-version"]);

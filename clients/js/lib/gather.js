@@ -10,9 +10,10 @@ const { ConditionFailed, isTransient } = require("./errors.js");
 const { batch, didNotFit } = require("./many.js");
 const rest = require("./rest.js");
 const { attemptTimeoutOf } = require("./retries.js");
+const { Store } = require("./store.js");
 const { transports } = require("./transport.js");
 
-/** @import { Store } from "./store.js" */
+/** @import { Consistency } from "./shapes.js" */
 /** @import { SendOptions, Transport } from "./transport.js" */
 /**
  * @typedef {object} Call
@@ -28,26 +29,39 @@ const VALUE_LENGTH_MAX = 64 * 1024;
 // The share of an attempt that the node gets. On a slow disk, a call needs about as much time in a
 // batch as it would have had alone.
 const NODE_TIME_SHARE = 0.9;
+// The methods that a batch stands in for.
+const { get, exists, put, delete: remove } = Store.prototype;
+
+/**
+ * Returns the client's transport, unless the application has wrapped the client or replaced its
+ * methods. They may change keys or values, so every call must then go through them.
+ * @param {Store} store
+ */
+function directTransport(store) {
+  const isUnchanged =
+    store.get === get && store.exists === exists && store.put === put && store.delete === remove;
+  return isUnchanged ? transports.get(store) : undefined;
+}
 
 /** The calls of one kind that are waiting to be sent. */
 class Queue {
-  #transport;
+  #store;
   #sendOptions;
   /** @type {WaitingCall[]} */
   #calls = [];
 
   /**
-   * @param {Transport | undefined} transport Undefined if the application has wrapped its client.
+   * @param {Store} store
    * @param {SendOptions} [sendOptions]
    */
-  constructor(transport, sendOptions) {
-    this.#transport = transport;
+  constructor(store, sendOptions) {
+    this.#store = store;
     this.#sendOptions = sendOptions;
   }
 
   /** @param {Call} call */
   add(call) {
-    const transport = this.#transport;
+    const transport = directTransport(this.#store);
     // A batch would wait for as long as any of its keys is held.
     if (!transport || transport.link.heldWrites.isHeld(call.key)) return call.alone();
 
@@ -112,16 +126,16 @@ class GatheredCalls {
 
   /**
    * @param {Store} store
-   * @param {number} conditionalTimeout The timeout of `deleteIfExists`, in seconds.
+   * @param {number} conditionalTimeout The timeout of `deleteVersion`, in seconds.
    */
   constructor(store, conditionalTimeout = Infinity) {
     const transport = transports.get(store);
     this.#store = store;
     this.#conditionalTimeout = Math.min(conditionalTimeout, transport?.timeout ?? Infinity);
 
-    this.#reads = new Queue(transport);
-    this.#writes = new Queue(transport);
-    this.#conditionalDeletes = new Queue(transport, { timeout: this.#conditionalTimeout });
+    this.#reads = new Queue(store);
+    this.#writes = new Queue(store);
+    this.#conditionalDeletes = new Queue(store, { timeout: this.#conditionalTimeout });
   }
 
   /**
@@ -138,10 +152,42 @@ class GatheredCalls {
   }
 
   /**
+   * Returns undefined if the key has no value.
    * @param {string} key
-   * @param {string} value
-   * @param {{ttl?: number, contentType?: string}} options
-   * @returns {Promise<unknown>}
+   * @param {Consistency} [level]
+   * @returns {Promise<string | undefined>}
+   */
+  versionOf(key, level) {
+    return this.#reads.add({
+      key,
+      alone: () => this.#readVersion(key, level),
+      operation: ({ consistency }) =>
+        operation("get", key, { consistency: level ?? consistency, if_none_match: "*" }),
+      decode: ({ status, version }) => (status === 304 ? version : undefined),
+    });
+  }
+
+  /**
+   * @param {string} key
+   * @param {Consistency | undefined} consistency
+   */
+  async #readVersion(key, consistency) {
+    const transport = directTransport(this.#store);
+    if (!transport) return (await this.#store.get(key, { consistency }))?.version;
+
+    const { status, headers } = await transport.request({
+      ...rest.read(key, { consistency }, transport.consistency),
+      headers: { "If-None-Match": "*" },
+    });
+    return status === 404 ? undefined : headers["a3-version"];
+  }
+
+  /**
+   * Returns the new version.
+   * @param {string} key
+   * @param {string | Uint8Array} value
+   * @param {{ttl?: number, contentType?: string, consistency?: Consistency}} options
+   * @returns {Promise<string>}
    */
   put(key, value, options) {
     const alone = () => this.#store.put(key, value, options);
@@ -152,9 +198,9 @@ class GatheredCalls {
       alone,
       operation: ({ consistency }) => ({
         ...rest.putOperation(key, value, options),
-        ...rest.levelOfWrite({}, consistency),
+        ...rest.levelOfWrite(options, consistency),
       }),
-      decode: () => undefined,
+      decode: ({ receipt }) => receipt?.version,
     });
   }
 
@@ -172,18 +218,23 @@ class GatheredCalls {
   }
 
   /**
-   * Returns whether this call removed a value. Its idempotency key keeps that true after a retry.
+   * Deletes the value if it has this version. Otherwise, reports the version that it has instead.
    * @param {string} key
-   * @returns {Promise<boolean>}
+   * @param {string} version
+   * @param {string} idempotencyKey
+   * @returns {Promise<{isDeleted: boolean, nextVersion?: string}>}
    */
-  deleteIfExists(key) {
-    const options = { ifExists: true, timeout: this.#conditionalTimeout };
+  deleteVersion(key, version, idempotencyKey) {
+    const options = { ifMatch: version, idempotencyKey, timeout: this.#conditionalTimeout };
     return this.#conditionalDeletes.add({
       key,
-      alone: () => this.#store.delete(key, options).then(() => true, falseIfConditionFailed),
-      operation: ({ consistency }) =>
-        operation("delete", key, { if_match: "*", ...rest.levelOfWrite(options, consistency) }),
-      decode: ({ status }) => status < 300,
+      alone: () => this.#store.delete(key, options).then(() => ({ isDeleted: true }), notDeleted),
+      operation: () =>
+        operation("delete", key, { if_match: version, idempotency_key: idempotencyKey }),
+      decode: (result) => ({
+        isDeleted: result.status < 300,
+        nextVersion: result.status === 412 ? result.version : undefined,
+      }),
     });
   }
 }
@@ -196,9 +247,9 @@ class GatheredCalls {
 const operation = (op, key, fields) => ({ op, key: check.batchKey(key), ...fields });
 
 /** @param {unknown} error */
-function falseIfConditionFailed(error) {
-  if (error instanceof ConditionFailed) return false;
+function notDeleted(error) {
+  if (error instanceof ConditionFailed) return { isDeleted: false, nextVersion: error.version };
   throw error;
 }
 
-module.exports = { GatheredCalls };
+module.exports = { GatheredCalls, directTransport };

@@ -110,7 +110,7 @@ test("hasMany asks again for a key that did not fit into the response", async (t
 });
 
 test("a batch of conditional deletes gives the node almost all the time of its attempt", async (t) => {
-  const { store, requests } = await faked(t, () => ({ status: 200 }));
+  const { store, requests } = await faked(t, ({ op }) => (op === "get" ? { status: 304, version: "1" } : { status: 200 }));
   const adapter = new KeyvStore({ store });
 
   await Promise.all([adapter.delete("a"), adapter.delete("b")]);

@@ -23,6 +23,9 @@ for (const copies of [2, 3]) {
         const winners = results.filter(Boolean).length;
         assert.ok(winners >= winnersMin && winners <= 1, `${winners} winners`);
         assert.equal(await cache.get(token), undefined);
+
+        await cache.set(token, "another secret");
+        assert.equal(await cache.delete(token), true);
       }
 
       await Promise.all(numbered("token", 12).map(race));

@@ -25,7 +25,7 @@ export class SessionStore extends session.Store {
      * @param {SessionData} data
      * @param {Callback<void>} [callback]
      */
-    touch(id: string, data: session.SessionData, callback?: Callback<void>): Promise<undefined>;
+    touch(id: string, data: session.SessionData, callback?: Callback<void>): Promise<void | undefined>;
     /**
      * @param {string} id
      * @param {Callback<void>} [callback]
