@@ -11,16 +11,20 @@ import hashlib
 import pickle
 import time
 from collections.abc import Callable, Iterable
+from importlib import import_module
 from typing import Any
 
 from asgiref.sync import sync_to_async
-from django.conf import global_settings
+from django.conf import global_settings, settings
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
+from django.core.exceptions import ImproperlyConfigured
+from django.db import router
 
-from . import _requests as requests
 from ._calls import Calls
-from ._errors import ConditionFailed, StoreError, TooFewCopies, log, set_outcome
-from ._io import Coro, T, run_sync
+from ._deletion import Deletion
+from ._errors import ConditionFailed, StoreError, TooFewCopies, log
+from ._fallback import with_fallback
+from ._io import Coro, run_sync
 from ._reads import read
 from ._requests import KEY_BYTES_MAX, TTL_MAX, Consistency
 from ._responses import Entry
@@ -29,6 +33,8 @@ from ._store import Store, connect
 SESSION_PREFIX = "django.contrib.sessions.cache"
 DATABASE_SESSION_PREFIX = "django.contrib.sessions.cached_db"
 DAY = 86_400
+# How long a request may take to save its session after a logout, at least. In seconds.
+LATE_SAVE_SECONDS_MIN = 300
 
 
 @functools.cache
@@ -49,6 +55,33 @@ def _is_session(key: object) -> bool:
 def _is_only_copy(key: object) -> bool:
     """Whether the key holds a session that Django does not also keep in its database."""
     return _is_session(key) and not str(key).startswith(DATABASE_SESSION_PREFIX)
+
+
+def _is_in_database(key: object) -> bool:
+    """Whether the key only caches a session that lives on, so that deleting it is no logout.
+
+    A logout deletes the session's row first. If in doubt, this returns False.
+    """
+    if not str(key).startswith(DATABASE_SESSION_PREFIX):
+        return False
+
+    try:
+        engine = import_module(settings.SESSION_ENGINE).SessionStore
+        model = engine.get_model_class()
+        prefix = getattr(engine, "cache_key_prefix", DATABASE_SESSION_PREFIX)
+
+        # A read replica could still have the row.
+        sessions = model._default_manager.using(router.db_for_write(model))
+        return bool(sessions.filter(pk=str(key).removeprefix(prefix)).exists())
+    except Exception:  # noqa: BLE001 - A logout must not depend on this lookup.
+        return False
+
+
+def _session_age() -> float:
+    try:
+        return float(settings.SESSION_COOKIE_AGE)
+    except ImproperlyConfigured:  # The cache is used outside a project.
+        return global_settings.SESSION_COOKIE_AGE
 
 
 def _skip_if_too_large(key: object, error: StoreError) -> None:
@@ -149,7 +182,7 @@ class Cache(BaseCache):
 
         entry, stored_version = run_sync(read(transport, name, transport.settings.consistency))
         if entry:
-            self._with_fallback(replace, put_if_exists)
+            with_fallback(transport, replace, put_if_exists)
             return
 
         # `cached_db` refills the cache from its database, and a script may copy sessions here.
@@ -201,7 +234,7 @@ class Cache(BaseCache):
         try:
             if must_be_atomic:
                 return run_sync(create(self._store._calls))
-            return self._with_fallback(create, put_if_absent)
+            return with_fallback(self._store._transport, create, put_if_absent)
         except StoreError as error:
             _skip_if_too_large(key, error)
             return False
@@ -229,37 +262,29 @@ class Cache(BaseCache):
 
     def delete(self, key: Any, version: int | None = None) -> bool:
         name = self._key(key, version)
-        if _is_session(key):
-            self._mark_logout(key, version)
-            return self._delete(name, attempts=1)
+        if not _is_session(key) or _is_in_database(key):
+            # A race may have no winner in the fallback, so a stall must not lead to it.
+            return self._delete(name, attempts=3)
 
-        # The fallback cannot return True, so a stall or one degraded node must not lead to it.
-        return self._delete(name, attempts=3)
+        self._mark_logout(key, version)
+        has_removed = self._delete(name, attempts=1)
+        if not has_removed and self._store.exists(name):  # A concurrent save has replaced it.
+            self._delete_if_logged_out(key, version)
+        return has_removed
 
     def _delete(self, name: str, *, attempts: int) -> bool:
         """Returns True only if this call is known to be the one that removed the value.
 
         Applications rely on that to redeem a one-time token.
         """
-        transport = self._store._transport
-        request = requests.write("DELETE", name, {"if_exists": True})
-        timeout = min(attempts * transport.first_try_timeout(request), transport.settings.timeout)
-
-        async def delete_if_exists(_: Calls) -> bool:
-            response = await transport.request_key(request, timeout=timeout)
-            return response.status < 300
-
-        def delete_at_quorum(_: StoreError) -> bool:
-            self._store.delete(name, consistency="quorum")
-            return False
-
-        return self._with_fallback(delete_if_exists, delete_at_quorum)
+        return Deletion(self._store, self._prefix, name, attempts=attempts).run()
 
     def _mark_logout(self, key: Any, version: int | None) -> None:
         # The marker must outlive a late save, in case its process dies before it sees the marker.
         entry = self._store.get(self._key(key, version))
         remaining = entry.expires_at - time.time() if entry and entry.expires_at else 0
-        ttl = self._ttl(max(remaining, global_settings.SESSION_COOKIE_AGE) + DAY)
+        lifetime = max(remaining, _session_age())
+        ttl = self._ttl(lifetime + min(max(lifetime, LATE_SAVE_SECONDS_MIN), DAY))
 
         try:
             self._store.put(self._logout_marker(key, version), b"1", ttl=ttl, consistency="quorum")
@@ -325,35 +350,11 @@ class Cache(BaseCache):
         await sync_to_async(self.delete_many)(keys, version)
 
     def _write(self, write: Callable[[Calls, Consistency], Coro[object]]) -> None:
-        self._with_fallback(
+        with_fallback(
+            self._store._transport,
             lambda calls: write(calls, "linearizable"),
             lambda _: run_sync(write(self._store._calls, "quorum")),
         )
-
-    def _with_fallback(
-        self, first_try: Callable[[Calls], Coro[T]], fallback: Callable[[StoreError], T]
-    ) -> T:
-        """Tries a linearizable write, and calls `fallback` with its error if that is transient.
-
-        A linearizable write is applied once, so a late attempt cannot undo a logout. However, it
-        needs several syncs on a majority of the home replicas, so one slow disk can hold it up.
-        It gets the time of only one attempt, because the old value stays visible until it ends.
-        """
-        transport = self._store._transport
-        routes = transport.routes
-        try:
-            return run_sync(first_try(Calls(transport, has_fallback=True)))
-        except StoreError as error:
-            # A write that began in a test cluster must not continue on real data.
-            if not error.is_transient or transport.routes is not routes:
-                raise
-            first_error = error
-
-        try:
-            return fallback(first_error)
-        except StoreError as error:
-            set_outcome(error, may_be_applied=error.may_be_applied or first_error.may_be_applied)
-            raise
 
     def _key(self, key: Any, version: int | None) -> str:
         name = self._prefix + self.make_and_validate_key(key, version)

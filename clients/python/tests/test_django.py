@@ -7,6 +7,7 @@ import subprocess
 import sys
 
 import pytest
+from test_lifetimes import run
 
 from a3_store.django import Cache
 from a3_store.testing import Cluster
@@ -32,6 +33,46 @@ for _ in range(10):
     browser.post("/admin/logout/")
     browser.cookies["sessionid"] = session
     assert browser.get("/admin/").status_code == 302
+"""
+PROJECT = """
+import time
+import django
+from django.conf import settings
+
+settings.configure(
+    SECRET_KEY="secret",
+    INSTALLED_APPS=["django.contrib.sessions"],
+    DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}},
+    CACHES={"default": {"BACKEND": "a3_store.django.Cache", "OPTIONS": {"prefix": key, "timeout": 30}}},
+    SESSION_ENGINE="django.contrib.sessions.backends.cached_db",
+    SESSION_COOKIE_AGE=600,
+)
+django.setup()
+
+from django.contrib.sessions.backends.cached_db import SessionStore
+from django.core.cache import cache
+from django.core.management import call_command
+
+call_command("migrate")
+session = SessionStore()
+session["user"] = "ada"
+session.save()
+cache_key = session.cache_key
+"""
+LOGIN = """
+session.cycle_key()
+
+(marker,) = (entry for entry in a3_store.connect(timeout=30).list(key) if entry.key.endswith("/ended"))
+assert 600 < marker.expires_at - time.time() < 1300, marker
+"""
+EVICTION_AND_LOGOUT = """
+assert cache.delete(cache_key)
+assert SessionStore(session.session_key)["user"] == "ada"
+assert cache.get(cache_key) == {"user": "ada"}
+
+session.flush()
+cache.set(cache_key, {"user": "ada"})
+assert cache.get(cache_key) is None
 """
 
 
@@ -66,6 +107,13 @@ def test_incr_loses_nothing(cache: Cache) -> None:
     cache.set("n", 1)
     asyncio.run(count())
     assert cache.decr("n") == 10
+
+
+@pytest.mark.parametrize("steps", [LOGIN, EVICTION_AND_LOGOUT], ids=["login", "eviction"])
+def test_marker_follows_the_settings_and_the_database(healthy: Cluster, key: str, steps: str) -> None:
+    done = run(healthy, key, PROJECT + steps)
+
+    assert done.returncode == 0, done.stderr
 
 
 def test_new_project_logs_in_and_out_with_a_dead_node(tmp_path: pathlib.Path) -> None:

@@ -12,10 +12,13 @@ from urllib.parse import unquote, urlsplit
 import pytest
 
 from a3_store import StoreError
+from a3_store._deletion import CLAIM_PREFIX
 from a3_store.django import Cache
 
 SESSION = "django.contrib.sessions.cache123"
 TIMEOUT = 2
+# A delete that falls back writes the two keys of its claim first.
+CLAIM_AND_DELETE = ["quorum"] * 3
 
 
 class FakeNode(ThreadingHTTPServer):
@@ -24,10 +27,14 @@ class FakeNode(ThreadingHTTPServer):
     def __init__(self) -> None:
         super().__init__(("127.0.0.1", 0), Handler)
         self.values: dict[str, bytes] = {}
+        self.versions: dict[str, str] = {}
         self.levels: list[str] = []
         """The consistency level of each write request."""
         self.on_linearizable: Callable[[Handler], object] = Handler.hang
         self.on_quorum: Callable[[Handler], object] = Handler.succeed
+
+    def keys_without_claims(self) -> list[str]:
+        return [key for key in self.values if not key.startswith(CLAIM_PREFIX)]
 
     def cache(self, **options: Any) -> Cache:
         options = {"prefix": "", "timeout": TIMEOUT, **options}
@@ -88,7 +95,7 @@ class Handler(BaseHTTPRequestHandler):
 
     def respond(self, status: int, body: object) -> None:
         self.send_response(status)
-        self.send_header("A3-Version", "1")
+        self.send_header("A3-Version", self.server.versions.get(self.key, "1"))
         self.send_header("X-Request-Id", "1")
         self.send_header("Content-Type", "application/json" if status < 400 else "application/problem+json")
         self.end_headers()
@@ -135,17 +142,41 @@ def test_logout_writes_its_marker_and_falls_back_after_one_attempt(node: FakeNod
 
     node.cache(attempt_timeout=0.5).delete(SESSION)
 
-    assert node.levels == ["quorum", "linearizable", "quorum"]
-    assert list(node.values) == [SESSION + "/ended"]
+    assert node.levels == ["quorum", "linearizable", *CLAIM_AND_DELETE]
+    assert node.keys_without_claims() == [SESSION + "/ended"]
 
 
 def test_delete_falls_back_after_three_attempts(node: FakeNode) -> None:
     node.values["key"] = b"1"
 
-    node.cache(attempt_timeout=0.5).delete("key")
+    assert node.cache(attempt_timeout=0.5).delete("key")
 
-    assert node.levels == ["linearizable"] * 3 + ["quorum"]
+    assert node.levels == ["linearizable"] * 3 + CLAIM_AND_DELETE
+    assert not node.keys_without_claims()
+
+
+def test_delete_without_a_claim_still_deletes(node: FakeNode) -> None:
+    node.values["key"] = b"1"
+    node.on_linearizable = Handler.refuse
+    node.on_quorum = lambda handler: handler.refuse() if handler.command == "PUT" else handler.succeed()
+
+    assert not node.cache(timeout=0.5).delete("key")
+
     assert not node.values
+
+
+def test_delete_with_an_unknown_outcome_leaves_a_later_value(node: FakeNode) -> None:
+    def refill_and_hang(handler: Handler) -> None:
+        node.values["key"] = b"2"
+        node.versions["key"] = "2"
+        handler.hang()
+
+    node.values["key"] = b"1"
+    node.on_linearizable = refill_and_hang
+
+    node.cache(attempt_timeout=0.3).delete("key")
+
+    assert node.values["key"] == b"2"
 
 
 def test_write_falls_back_after_refusals(node: FakeNode) -> None:

@@ -1,18 +1,20 @@
 """Logouts that race with a save, and deletes that race with each other."""
 
+import contextlib
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 from unittest import mock
 
 import pytest
 
-from a3_store import Store
+from a3_store import Store, StoreError
 from a3_store._requests import Request
 from a3_store._responses import Response
 from a3_store._settings import Address
+from a3_store._transport import Transport
 from a3_store._urllib3 import BlockingIo
 from a3_store.django import DATABASE_SESSION_PREFIX, DAY, SESSION_PREFIX, Cache
 from a3_store.testing import Cluster
@@ -62,7 +64,7 @@ def test_logout_just_before_the_fallback_of_a_save_wins(key: str, worker_dies: b
     raced = []
 
     def log_out_and_put(store: Store, name: str, *arguments: Any, **options: Any) -> None:
-        is_session = not name.endswith("/ended")
+        is_session = name.startswith(key + SESSION_PREFIX) and not name.endswith("/ended")
         if is_session:
             raced.append(name.removeprefix(key))
             cache.delete(raced[-1])
@@ -104,6 +106,62 @@ def test_one_of_two_deletes_redeems_a_token(cluster: Cluster, state: str, key: s
 
             assert winners in ((0, 1) if state == "2-down" else (1,))
             assert token not in cache
+
+
+def test_lone_delete_redeems_a_token(cluster: Cluster, key: str) -> None:
+    cache = cache_of(cluster, key)
+
+    for token in [*map(str, range(KEY_COUNT)), SESSION_PREFIX + "1", "0", "1", "2"]:
+        cache.set(token, "secret")
+
+        assert [cache.delete(token), cache.delete(token)] == [True, False]
+
+
+@contextlib.contextmanager
+def before_request(is_wanted: Callable[[Request], bool], action: Callable[[], object]) -> Iterator[None]:
+    """Runs the action once, just before the first request that matches."""
+    send = BlockingIo.send
+    actions = [action]
+
+    async def intercept(io: BlockingIo, address: Address, request: Request, timeout: float) -> Response:
+        if actions and is_wanted(request):
+            actions.pop()()
+        return await send(io, address, request, timeout)
+
+    with mock.patch.object(BlockingIo, "send", intercept):
+        yield
+    assert not actions
+
+
+def test_delete_removes_a_counter_that_changes_meanwhile(healthy: Cluster, key: str) -> None:
+    cache = cache_of(healthy, key)
+    cache.set("hits", 1)
+
+    with before_request(lambda request: request.method == "DELETE", lambda: cache.incr("hits")):
+        assert cache.delete("hits")
+
+    assert "hits" not in cache
+
+
+def test_conditional_delete_loses_to_a_claim(healthy: Cluster, key: str) -> None:
+    cache = cache_of(healthy, key)
+    cache.set("token", "secret")
+    results: list[bool] = []
+    request_key = Transport.request_key
+
+    async def refuse_once(transport: Transport, request: Request, *arguments: Any, **options: Any) -> Response:
+        if "If-Match" in request.headers and not results:
+            results.append(False)
+            raise StoreError("no majority", 503, "unavailable")
+        return await request_key(transport, request, *arguments, **options)
+
+    def is_plain_delete(request: Request) -> bool:
+        return request.method == "DELETE" and "If-Match" not in request.headers
+
+    with mock.patch.object(Transport, "request_key", refuse_once), before_request(is_plain_delete, lambda: results.append(cache.delete("token"))):
+        assert cache.delete("token")
+
+    assert results == [False, False]
 
 
 def test_save_after_clear_stores_nothing(healthy: Cluster, key: str) -> None:
