@@ -22,6 +22,7 @@ from a3_store.testing import Cluster
 from apps.adapter_model import Call, Faults, violation
 from cluster import check, note, program
 from packages import CLIENTS, node_app, python_app
+from release import Release
 
 PROCESSES_PER_LANGUAGE = 3
 PHASES = ("healthy", "kill", "heal", "pause", "heal")
@@ -226,3 +227,11 @@ def test_model(tmp_path: pathlib.Path, options: argparse.Namespace) -> None:
     found = violations(tmp_path, CLIENTS, options)
 
     assert not found, "\n".join(f"{rule}: {key}" for rule, key in found[:5])
+
+
+def test_known_faults(tmp_path: pathlib.Path, options: argparse.Namespace) -> None:
+    """The model finds the faults of the packages of 0.13.0."""
+    found = violations(tmp_path, Release("0.13.0", tmp_path).clients(), options)
+
+    adapters = {key.adapter for _, key in found}
+    check(adapters >= {"keyv", "express-session", "django"}, f"these adapters break a rule: {sorted(adapters)}")

@@ -38,9 +38,8 @@ def test_calls() -> None:
     """Arguments, errors, conditions, batches, mirrors, elections, `close` and sessions."""
     install(SESSIONS, KEYV)
     for name in ("calls", "applications", "redirects", "listings", "large-values", "mixed-values", "outcomes",
-                 "adapter-races",
                  "last-attempt", "late-answers", "secured", "watch-cursors", "loaded-twice", "binary-keys", "lock-waits",
-                 "listing-levels", "proxies", "leftovers"):
+                 "listing-levels", "proxies", "leftovers", "adapter-races"):
         beside_cluster("node", "--test-reporter=spec", f"{name}.test.mjs")
 
 
