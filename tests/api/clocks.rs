@@ -1,4 +1,4 @@
-//! Importing timestamps from the future, and how date conditions behave afterward.
+//! Date conditions, including after an import of timestamps from the future.
 
 use a3::system::SystemClock;
 use a3_ports::Clock as _;
@@ -14,6 +14,38 @@ pub(crate) fn line_ahead(key: &str, value: &str, ahead_ms: u64) -> String {
     line(&json!({"key": key, "value": value, "version": version}))
 }
 
+/// Waits until the second of all earlier writes has ended, after which a single node's
+/// `Last-Modified` no longer changes.
+pub(crate) async fn wait_for_next_second() {
+    let second = || SystemClock.wall_ms() / 1000;
+    let start = second();
+    eventually("the next second", async || (second() > start).then_some(())).await;
+}
+
+#[tokio::test]
+async fn last_modified_does_not_match_a_later_write_in_the_same_second() {
+    let cluster = Cluster::single().await;
+    let node = cluster.at(1);
+    let statuses = async |date: &str| {
+        let read = node.request("GET", "/kv/k", &[("if-modified-since", date)], "").await;
+        let write = node.request("PUT", "/kv/k", &[("if-unmodified-since", date)], "3").await;
+        [read.status, write.status]
+    };
+
+    node.put("/kv/k", "1").await;
+    let read = node.get("/kv/k").await;
+    let headers = [("if-none-match", "*"), ("prefer", "return=representation")];
+    let refusal = node.request("PUT", "/kv/k", &headers, "").await;
+    node.put("/kv/k", "2").await;
+    wait_for_next_second().await;
+
+    for outdated in [read, refusal] {
+        assert_eq!(statuses(outdated.header("last-modified").unwrap()).await, [200, 412]);
+    }
+    let current = node.get("/kv/k").await;
+    assert_eq!(statuses(current.header("last-modified").unwrap()).await, [304, 200]);
+}
+
 #[tokio::test]
 async fn last_modified_works_in_conditions_while_timestamps_are_ahead() {
     let cluster = Cluster::new_of_three().await;
@@ -23,8 +55,9 @@ async fn last_modified_works_in_conditions_while_timestamps_are_ahead() {
 
     let last_modified =
         async || node.get("/kv/k").await.header("last-modified").unwrap().to_owned();
-    let date = last_modified().await;
-    eventually("the next second", async || (last_modified().await != date).then_some(())).await;
+    let first_date = last_modified().await;
+    let next_date = async || Some(last_modified().await).filter(|date| *date != first_date);
+    let date = eventually("the next second", next_date).await;
 
     let status = async |method, header| {
         let body = if method == "PUT" { "2" } else { "" };

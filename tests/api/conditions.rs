@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
+use crate::clocks::wait_for_next_second;
 use crate::harness::{Cluster, Setup};
 use crate::support::client::{Client, Response, names};
 use crate::support::waiting::eventually;
@@ -215,6 +216,7 @@ async fn failed_condition_returns_the_value_on_request() {
     let node = cluster.at(1);
     let put = node.request("PUT", "/kv/k", &[("content-type", "text/html")], "<b>now</b>").await;
     let headers = [ABSENT, ("prefer", "return=representation")];
+    wait_for_next_second().await;
 
     for method in ["PUT", "DELETE"] {
         let refused = write_with_retries(&node, method, "/kv/k", &headers, "").await;

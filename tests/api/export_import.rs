@@ -161,9 +161,14 @@ async fn import_preserves_keys_values_versions_and_expiry_times() {
             let original = cluster.at(1).get(&path).await;
             let copy = node.get(&path).await;
             assert_eq!(copy.body, original.body);
-            for name in ["etag", "content-type", "last-modified", "a3-expires-at"] {
+            for name in ["etag", "content-type", "a3-expires-at"] {
                 assert_eq!(copy.header(name), original.header(name), "{key}: {name}");
             }
+
+            // The date is final only once the second of the write has ended on both nodes.
+            let date = async |node: &Client| node.get(&path).await.headers["last-modified"].clone();
+            let have_same_date = async || date(&node).await == date(&cluster.at(1)).await;
+            eventually("the same date", async || have_same_date().await.then_some(())).await;
         }
 
         // A second import changes nothing.

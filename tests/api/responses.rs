@@ -2,6 +2,7 @@
 
 use serde_json::{Value, json};
 
+use crate::clocks::wait_for_next_second;
 use crate::harness::Cluster;
 use crate::support::client::{Client, names};
 use crate::support::waiting::eventually;
@@ -49,6 +50,7 @@ async fn matching_etag_returns_304_without_a_body() {
     let node = cluster.at(1);
     let put = node.request("PUT", "/kv/k", &[("content-type", "text/html")], "<b>hi</b>").await;
     let etag = put.header("etag").unwrap();
+    wait_for_next_second().await;
 
     let got = node.get("/kv/k").await;
     assert_eq!((got.header("etag"), &got.body[..]), (Some(etag), &b"<b>hi</b>"[..]));

@@ -8,6 +8,7 @@ use serde_json::json;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
+use crate::clocks::wait_for_next_second;
 use crate::harness::{Cluster, Setup};
 use crate::support::waiting::eventually;
 use crate::tokens::{limited, secured, token};
@@ -177,6 +178,7 @@ async fn propfind_describes_values_and_folders() {
     let cluster = Cluster::single().await;
     let node = cluster.at(1);
     node.request("PUT", "/kv/a/b", &[("content-type", "text/x-a&b")], DIGITS).await;
+    wait_for_next_second().await;
     let got = node.get("/kv/a/b").await;
     let version = got.header("a3-version").unwrap();
     let date = got.header("last-modified").unwrap();

@@ -167,7 +167,11 @@ const VIEW_PARAMETER: ParameterKind<()> = ParameterKind::new(
                     "A3-Strict" = bool,
                     description = "False if a fallback stood in for a home replica."
                 ),
-                ("Last-Modified" = String, description = "The time when the value was written."),
+                (
+                    "Last-Modified" = String,
+                    description = "The time when the value was written. Until that second has \
+                                   ended, the second before it."
+                ),
                 (
                     "A3-Expires-At" = String,
                     description = "The expiry time (RFC 3339). Absent if the value does not \
@@ -222,7 +226,11 @@ pub(super) async fn get(State(api): Api, request: Request) -> Result<Response, P
                     description = "False if a fallback stood in for a home replica."
                 ),
                 ("Content-Length" = u64, description = "The length of the value in bytes."),
-                ("Last-Modified" = String, description = "The time when the value was written."),
+                (
+                    "Last-Modified" = String,
+                    description = "The time when the value was written. Until that second has \
+                                   ended, the second before it."
+                ),
                 (
                     "A3-Expires-At" = String,
                     description = "The expiry time (RFC 3339). Absent if the value does not \

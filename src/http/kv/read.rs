@@ -48,9 +48,12 @@ pub(super) async fn read_value(
     let get =
         || Get { key: key.clone(), level, deadline: deadline.into(), purpose: form.purpose() };
     let read = || read_with_permit(api, &client, get(), params.timeout);
-    let found = match params.wait {
-        None => read().await?,
-        Some(wait) => long_poll(api, &client, get(), &conditions, wait, params.timeout).await?,
+    let (read_at_ms, found) = match params.wait {
+        None => (api.node.now_lower_bound_ms(), read().await?),
+        Some(wait) => {
+            let found = long_poll(api, &client, get(), &conditions, wait, params.timeout).await?;
+            (api.node.now_lower_bound_ms(), found)
+        }
     };
 
     // Reserve memory for the response before building it. If we have to wait for memory, the key is
@@ -61,13 +64,7 @@ pub(super) async fn read_value(
         .reserve_or_reread(&client, found, read, response_bytes, deadline)
         .await?;
     let record_view = form == ReadResponseKind::Record;
-    let mut response = response::read_response(
-        &key,
-        &found,
-        &conditions,
-        record_view,
-        api.node.now_lower_bound_ms(),
-    );
+    let mut response = response::read_response(&key, &found, &conditions, record_view, read_at_ms);
 
     // A range only needs memory for the part that is sent.
     if form == ReadResponseKind::Range

@@ -15,7 +15,7 @@ use crate::http::problem::{Code, Problem};
 use crate::http::request::key::key_from_path;
 use crate::http::request::query::Query;
 use crate::http::request::shares::Requester;
-use crate::http::response::{http_date, no_value_problem};
+use crate::http::response::{http_date, last_modified_ms, no_value_problem};
 
 /// Returns all properties of a value or a directory, regardless of which ones the body requests.
 pub(in crate::http) async fn propfind(
@@ -50,7 +50,7 @@ pub(in crate::http) async fn propfind(
          <getcontenttype>{content_type}</getcontenttype><getetag>\"{version}\"</getetag>",
         bytes.len()
     );
-    Ok(multistatus(path, written.ms().min(now_ms), &properties))
+    Ok(multistatus(path, last_modified_ms(*written, now_ms), &properties))
 }
 
 fn describe_directory(path: &str, headers: &HeaderMap, now_ms: u64) -> Result<Response, Problem> {

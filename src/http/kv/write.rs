@@ -65,6 +65,7 @@ impl WriteRequest<'_> {
             put.deadline = permit.deadline;
         }
         let timeout = permit.timeout();
+        let started_at_ms = api.node.now_lower_bound_ms();
 
         // Pin the future here, so that `Permit::run` holds a reference to it instead of a large
         // copy.
@@ -91,9 +92,8 @@ impl WriteRequest<'_> {
                         Box::pin(include_current_value(api, &client, &key, &mut failure)).await;
                 }
 
-                let now_ms = api.node.now_lower_bound_ms();
                 let response =
-                    response::failed_write_response(&parts.headers, failure, &wait, now_ms);
+                    response::failed_write_response(&parts.headers, failure, &wait, started_at_ms);
                 Ok(memory.attach_to(response).await)
             }
         }

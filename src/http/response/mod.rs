@@ -11,7 +11,7 @@ pub(super) mod wait;
 use std::time::{Duration, UNIX_EPOCH};
 
 use a3_node::kv::request::{FailedCondition, Failure, FailureKind, Outcome, ReadResult, Receipt};
-use a3_types::{Content, Key, Record, Version};
+use a3_types::{Content, Hlc, Key, Record, Version};
 use axum::body::Body;
 use axum::http::header::{
     ACCEPT_RANGES, CACHE_CONTROL, CONTENT_RANGE, CONTENT_SECURITY_POLICY, CONTENT_TYPE, ETAG,
@@ -93,7 +93,7 @@ pub(super) fn read_response(
     found: &ReadResult,
     conditions: &ReadConditions,
     record_view: bool,
-    now_ms: u64,
+    read_at_ms: u64,
 ) -> Response {
     let record = match &found.record {
         Some(record) if found.live => record,
@@ -126,7 +126,7 @@ pub(super) fn read_response(
     insert_version(headers, &record.version);
     headers.insert(A3_STRICT.clone(), bool_header(found.strict));
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
-    insert_last_modified(headers, record, now_ms);
+    insert_last_modified(headers, record, read_at_ms);
     insert_expiry(headers, record.expires_at_ms());
     response
 }
@@ -180,7 +180,7 @@ pub(super) fn failed_write_response(
     request_headers: &HeaderMap,
     failure: Failure,
     wait: &Wait,
-    now_ms: u64,
+    read_at_ms: u64,
 ) -> Response {
     let failed_condition = failure.failed_condition.clone();
     let kind = failure.kind;
@@ -199,7 +199,7 @@ pub(super) fn failed_write_response(
             let mut response = problem.attach_to(value_response(&record));
             let applied = HeaderValue::from_static("return=representation");
             response.headers_mut().insert(PREFERENCE_APPLIED.clone(), applied);
-            insert_last_modified(response.headers_mut(), &record, now_ms);
+            insert_last_modified(response.headers_mut(), &record, read_at_ms);
             insert_expiry(response.headers_mut(), record.expires_at_ms());
             response
         }
@@ -309,10 +309,17 @@ pub(super) fn insert_version(headers: &mut HeaderMap, version: &Version) {
     headers.insert(A3_VERSION.clone(), version.version);
 }
 
-/// Adds the time of the write, capped at `now_ms`. The writer's clock may have been ahead, and HTTP
-/// forbids a `Last-Modified` in the future.
-fn insert_last_modified(headers: &mut HeaderMap, record: &Record, now_ms: u64) {
-    let date = http_date(record.written.ms().min(now_ms));
+/// Returns the time to report as a value's last modification, given when its read began.
+///
+/// Clients send it back in conditions, which compare whole seconds. It therefore has to lie in a
+/// second that had ended before the read, or a later write could share its date. This also keeps it
+/// out of the future if the writer's clock was ahead, as HTTP requires.
+pub(super) fn last_modified_ms(written: Hlc, read_at_ms: u64) -> u64 {
+    written.ms().min(read_at_ms.saturating_sub(read_at_ms % 1000 + 1))
+}
+
+fn insert_last_modified(headers: &mut HeaderMap, record: &Record, read_at_ms: u64) {
+    let date = http_date(last_modified_ms(record.written, read_at_ms));
     if let Ok(date) = HeaderValue::from_maybe_shared(Bytes::from(date)) {
         headers.insert(LAST_MODIFIED, date);
     }
@@ -340,7 +347,7 @@ mod tests {
 
     use a3_node::kv::request::Outcome;
     use a3_protocol::peers::patience::Timeout;
-    use a3_types::{ContentType, Hlc, Level, NodeNum, WriterId};
+    use a3_types::{ContentType, Level, NodeNum, WriterId};
     use axum::http::header::RETRY_AFTER;
     use http_body_util::BodyExt as _;
 
@@ -501,14 +508,15 @@ mod tests {
     }
 
     #[test]
-    fn last_modified_is_never_in_the_future() {
+    fn last_modified_is_a_second_that_has_ended() {
         let date = |now_ms| {
             let mut headers = HeaderMap::new();
             insert_last_modified(&mut headers, &record(), now_ms);
             headers[LAST_MODIFIED].to_str().unwrap().to_owned()
         };
-        assert_eq!(date(5_000), "Thu, 01 Jan 1970 00:00:05 GMT");
-        assert_eq!(date(3_999), "Thu, 01 Jan 1970 00:00:03 GMT");
+        assert_eq!(date(6_000), "Thu, 01 Jan 1970 00:00:05 GMT");
+        assert_eq!(date(5_999), "Thu, 01 Jan 1970 00:00:04 GMT");
+        assert_eq!(date(3_999), "Thu, 01 Jan 1970 00:00:02 GMT");
     }
 
     async fn status_and_has_etag(response: Response) -> (u16, bool) {

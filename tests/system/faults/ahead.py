@@ -53,6 +53,8 @@ def ahead(_options: argparse.Namespace) -> None:
             clock.set(0)
         takes_writes(nodes, "the clocks are corrected")
         check(seconds_ahead(nodes[0].put("k", b"first")) > AHEAD - 100, "new timestamps are still in the future")
+        first_date = nodes[1].get("k").headers["last-modified"]
+        wait_until("the write's second has ended", lambda: nodes[1].get("k").headers["last-modified"] != first_date, 10)
         date = nodes[1].get("k").headers["last-modified"]
         check(nodes[0].delete("after").ok, "another key is deleted")
         wait_until("all tombstones are purged", lambda: is_purged(nodes), 30, every=0.2)
