@@ -55,6 +55,10 @@ use http2::{GuardedRequest, Http2StreamContext};
 const HEAD_BUFFER_BYTES: usize = 4 * (HEADERS_BYTES_MAX + URI_BYTES_MAX);
 /// Maximum number of concurrent requests on one HTTP/2 connection.
 const STREAMS_MAX: u32 = 256;
+/// How many canceled requests an HTTP/2 connection may have queued, as it does after a pause. Any
+/// more close it, which fails its other requests. A canceled request frees its stream for the next
+/// caller, so every stream can contribute one for each of the client's timeouts.
+const CANCELED_REQUESTS_MAX: usize = 32 * STREAMS_MAX as usize;
 /// HTTP/2 flow-control windows, large enough to send a typical value without a window update.
 const STREAM_WINDOW_BYTES: u32 = 1024 * 1024;
 const CONNECTION_WINDOW_BYTES: u32 = 4 * 1024 * 1024;
@@ -474,9 +478,7 @@ fn connection_builder(tasks: ConnectionTasks, options: &Options) -> Builder<Conn
         .http2()
         .timer(TokioTimer::new())
         .max_concurrent_streams(STREAMS_MAX)
-        // After a pause, every stream may turn out to be canceled. By default, 21 of them close the
-        // connection, and so fail its other requests.
-        .max_pending_accept_reset_streams(STREAMS_MAX as usize)
+        .max_pending_accept_reset_streams(CANCELED_REQUESTS_MAX)
         .initial_stream_window_size(stream_window)
         .initial_connection_window_size(connection_window)
         .max_header_list_size(HEAD_BUFFER_BYTES as u32)

@@ -307,9 +307,20 @@ async fn http2_client_can_finish_a_rejected_body() {
     assert_eq!(reset.unwrap(), h2::Reason::NO_ERROR);
 }
 
+const DATA: u8 = 0;
+const PING: u8 = 6;
+const PREFACE_AND_SETTINGS: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+
 /// Returns an HTTP/2 HEADERS frame for `GET /` (RFC 9113, section 6.2, and RFC 7541).
-fn http2_get(stream: u8) -> [u8; 15] {
-    [0, 0, 6, 1, 5, 0, 0, 0, stream, 0x82, 0x86, 0x84, 1, 1, b'a']
+fn http2_get(stream: u16) -> [u8; 15] {
+    let [high, low] = stream.to_be_bytes();
+    [0, 0, 6, 1, 5, 0, 0, high, low, 0x82, 0x86, 0x84, 1, 1, b'a']
+}
+
+/// Returns an HTTP/2 RST_STREAM frame with the code CANCEL (RFC 9113, section 6.4).
+fn http2_cancel(stream: u16) -> [u8; 13] {
+    let [high, low] = stream.to_be_bytes();
+    [0, 0, 4, 3, 0, 0, 0, high, low, 0, 0, 0, 8]
 }
 
 /// Skips ahead to the next HTTP/2 frame of this type, and returns its payload.
@@ -333,11 +344,24 @@ async fn advance_clock(time: Duration) {
 }
 
 #[tokio::test]
-async fn http2_client_has_the_idle_timeout_to_answer_a_ping() {
-    const DATA: u8 = 0;
-    const PING: u8 = 6;
-    const PREFACE_AND_SETTINGS: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+async fn http2_request_is_answered_behind_thousands_of_canceled_ones() {
+    const CANCELED: u16 = 3_000;
+    let server = start_server(long_timeouts()).await;
 
+    // This is what a node finds in its socket after a pause.
+    let mut backlog = PREFACE_AND_SETTINGS.to_vec();
+    for id in (1..2 * CANCELED).step_by(2) {
+        backlog.extend(http2_get(id));
+        backlog.extend(http2_cancel(id));
+    }
+    backlog.extend(http2_get(2 * CANCELED + 1));
+    let mut stream = open(&server, &backlog).await;
+
+    assert_eq!(http2_payload(&mut stream, DATA).await, b"hi");
+}
+
+#[tokio::test]
+async fn http2_client_has_the_idle_timeout_to_answer_a_ping() {
     let options = Options::default();
     let idle_timeout = options.idle_timeout;
     let server = start_server(options).await;
