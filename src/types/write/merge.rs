@@ -8,7 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use bytes::Bytes;
-use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
+use serde::de::{
+    Deserialize, DeserializeSeed, Deserializer, Error as _, IgnoredAny, MapAccess, SeqAccess,
+    Visitor,
+};
 use serde_json::value::RawValue;
 
 use crate::limits::PATCH_DEPTH_MAX;
@@ -36,8 +39,7 @@ impl MergePatch {
             return Err(MergePatchError::TooDeep);
         }
 
-        let parsed = serde_json::from_slice(&bytes).and_then(Patch::parse);
-        parsed.map_err(|error| MergePatchError::NotJson(error.to_string()))?;
+        Patch::parse(&bytes).map_err(|error| MergePatchError::NotJson(error.to_string()))?;
         Ok(Self { bytes, needs_object: false })
     }
 
@@ -63,7 +65,7 @@ impl MergePatch {
         }
 
         let mut output = Vec::with_capacity(value.get().len() + self.bytes.len());
-        match serde_json::from_slice(&self.bytes).and_then(Patch::parse).ok()? {
+        match Patch::parse(&self.bytes).ok()? {
             Patch::Fields(fields) => {
                 Merger { fields: &fields, output: &mut output }.deserialize(value).ok()?;
             }
@@ -102,13 +104,28 @@ enum Patch<'a> {
 }
 
 impl<'a> Patch<'a> {
-    fn parse(json: &'a RawValue) -> serde_json::Result<Self> {
-        if !json.get().starts_with('{') {
-            return Ok(Patch::Replacement(json));
+    fn parse(json: &'a [u8]) -> serde_json::Result<Self> {
+        let valid_json: &RawValue = serde_json::from_slice(json)?;
+        Self::take_from(&mut valid_json.get())
+    }
+
+    /// Parses the value at the start of `rest`, and advances past it. The JSON must be valid.
+    ///
+    /// We step through objects ourselves, because serde cannot choose between descending into a
+    /// value and keeping its text. Taking the text first would scan it again at every level.
+    fn take_from(rest: &mut &'a str) -> serde_json::Result<Self> {
+        if !skip_punctuation(rest, '{') {
+            return take_value(rest).map(Patch::Replacement);
         }
-        let fields: BTreeMap<String, &RawValue> = serde_json::from_str(json.get())?;
-        let parsed = fields.into_iter().map(|(name, json)| Ok((name, Self::parse(json)?)));
-        parsed.collect::<Result<_, _>>().map(Patch::Fields)
+
+        let mut fields = Fields::new();
+        while !skip_punctuation(rest, '}') {
+            let name = take_value(rest)?;
+            skip_punctuation(rest, ':');
+            fields.insert(name, Self::take_from(rest)?);
+            skip_punctuation(rest, ',');
+        }
+        Ok(Patch::Fields(fields))
     }
 
     fn is_removal(&self) -> bool {
@@ -122,6 +139,22 @@ impl<'a> Patch<'a> {
             Patch::Fields(fields) => Merger { fields, output }.replace(),
         }
     }
+}
+
+/// Advances past whitespace, and past `mark` if it comes next. Returns whether it did.
+fn skip_punctuation(rest: &mut &str, mark: char) -> bool {
+    *rest = rest.trim_ascii_start();
+    let Some(after_mark) = rest.strip_prefix(mark) else { return false };
+    *rest = after_mark;
+    true
+}
+
+/// Deserializes the value at the start of `rest`, and advances past it.
+fn take_value<'a, T: Deserialize<'a>>(rest: &mut &'a str) -> serde_json::Result<T> {
+    let mut values = serde_json::Deserializer::from_str(rest).into_iter();
+    let value = values.next().ok_or_else(|| serde_json::Error::custom("expected a value"))??;
+    *rest = &rest[values.byte_offset()..];
+    Ok(value)
 }
 
 /// Copies a JSON value to `output`, patching its fields along the way.
@@ -269,6 +302,24 @@ mod tests {
         assert_eq!(new(nested(PATCH_DEPTH_MAX + 1)), Err(MergePatchError::TooDeep));
         assert_eq!(new("[".repeat(1_000_000)), Err(MergePatchError::TooDeep));
         assert!(matches!(new("{".into()), Err(MergePatchError::NotJson(_))));
+    }
+
+    /// A parser that finishes each level before it descends would scan the inner ones repeatedly.
+    /// It would also find the outer one of these two invalid names first.
+    #[test]
+    fn patch_is_parsed_in_one_pass() {
+        let error = |text: &'static str| MergePatch::new(text.into()).unwrap_err();
+
+        let inner_error = error(r#"{"a":{"\ud800":1}}"#);
+
+        assert_ne!(error(r#"{"a":{},"\udc00":1}"#), inner_error);
+        assert_eq!(error(r#"{"a":{"\ud800":1},"\udc00":1}"#), inner_error);
+    }
+
+    #[test]
+    fn patch_may_have_any_spacing_and_its_last_duplicate_wins() {
+        let patch = "\t{ \"a\" : { } , \"b\":{\"x\":1},\"b\"\r\n:{\"y\":-1e2},\"c\":true}\n";
+        assert_eq!(merged("{}", patch).unwrap(), r#"{"a":{},"b":{"y":-1e2},"c":true}"#);
     }
 
     /// The algorithm of RFC 7396, section 2.
