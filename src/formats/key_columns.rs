@@ -11,9 +11,8 @@ use super::fields::{LineFields, RecordError};
 
 /// Maximum size of a row. The limit is needed because a row's fields are all parsed into memory.
 pub(super) const ROW_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// Maximum number of keys that an import remembers in order to detect duplicates. Their hashes take
-/// about 20 MiB.
-const SEEN_KEYS_MAX: usize = 1_000_000;
+/// Gives enough buckets that an insertion moves only a few kilobytes, even among millions of keys.
+const BUCKET_BITS: u32 = 14;
 const OBJECT_KEY_ADVICE: &str = ". Choose another column, or replace the object with one of its \
     fields. For a MongoDB export: jq -c '._id |= .[\"$oid\"]' FILE";
 
@@ -101,21 +100,45 @@ pub(super) fn normalize_column_name(cell: &str) -> String {
 /// Hashes of the keys imported so far. They detect duplicates, which would otherwise silently
 /// overwrite earlier rows.
 #[derive(Debug, Default)]
-pub(super) struct SeenKeys(BTreeSet<u64>);
+pub(super) struct SeenKeys {
+    /// Sorted hashes, grouped by their first [`BUCKET_BITS`]. A set would take twice the memory.
+    buckets: BTreeMap<u64, Vec<u64>>,
+    /// How many more keys can be remembered.
+    remaining_keys: usize,
+    /// The line of the first key that was not remembered. Later rows may be unnoticed duplicates.
+    pub(super) full_at_line: Option<u64>,
+}
 
 impl SeenKeys {
-    /// Passes the record through, or fails if an earlier row had the same key.
-    pub(super) fn check_unique(&mut self, record: LineFields) -> Result<LineFields, RecordError> {
+    pub(super) fn new(keys_max: usize) -> Self {
+        Self { remaining_keys: keys_max, ..Self::default() }
+    }
+
+    /// Passes the record through, or fails if an earlier row is known to have had the same key.
+    pub(super) fn check_unique(
+        &mut self,
+        line: u64,
+        record: LineFields,
+    ) -> Result<LineFields, RecordError> {
         let hash = xxh3_64(record.key.as_deref().unwrap_or_default().as_bytes());
-        if self.0.contains(&hash) {
+        let bucket = self.buckets.entry(hash >> (u64::BITS - BUCKET_BITS)).or_default();
+        let Err(position) = bucket.binary_search(&hash) else {
             let detail = "an earlier row has the same key; add a column that makes it unique, as \
                 in --key-column first,second";
             return Err(RecordError { key: record.key, ..RecordError::invalid(detail) });
+        };
+
+        if self.remaining_keys == 0 {
+            self.full_at_line.get_or_insert(line);
+            return Ok(record);
         }
 
-        if self.0.len() < SEEN_KEYS_MAX {
-            self.0.insert(hash);
+        // Doubling the capacity would leave up to half of the memory unused.
+        if bucket.len() == bucket.capacity() {
+            bucket.reserve_exact(bucket.len() / 8 + 1);
         }
+        bucket.insert(position, hash);
+        self.remaining_keys -= 1;
         Ok(record)
     }
 }

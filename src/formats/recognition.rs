@@ -33,12 +33,14 @@ pub(crate) enum TransferFormat {
     Csv,
 }
 
-/// What the client has said about a file.
+/// How to read a file.
 #[derive(Default)]
 pub(crate) struct ReadOptions {
     pub(crate) format: Option<TransferFormat>,
     /// If set, the file is a table whose rows are stored as JSON objects.
     pub(crate) key_columns: Option<KeyColumns>,
+    /// How many keys of a table are remembered to detect duplicates.
+    pub(crate) table_keys_max: usize,
     /// Whether the client may have stripped the newlines, as `curl -d` does.
     pub(crate) may_lack_newlines: bool,
 }
@@ -64,12 +66,12 @@ impl BodyRecordReader {
     pub(crate) fn new(options: ReadOptions, line_bytes_max: usize) -> Self {
         let row_bytes_max = if options.key_columns.is_some() { ROW_BYTES_MAX } else { usize::MAX };
         Self {
+            seen_keys: SeenKeys::new(options.table_keys_max),
             options,
             line_bytes_max: line_bytes_max.min(row_bytes_max),
             decoder: TextDecoder::Unknown(Vec::new()),
             parser: Parser::Unknown(BytesMut::new(), 0),
             format_description: String::new(),
-            seen_keys: SeenKeys::default(),
         }
     }
 
@@ -164,9 +166,16 @@ impl BodyRecordReader {
         }?;
 
         Some(match self.options.key_columns {
-            Some(_) => (number, record.and_then(|record| self.seen_keys.check_unique(record))),
+            Some(_) => {
+                (number, record.and_then(|record| self.seen_keys.check_unique(number, record)))
+            }
             None => (number, record),
         })
+    }
+
+    /// Returns the line after which a table's rows may repeat a key unnoticed, if there is one yet.
+    pub(crate) fn last_checked_line(&self) -> Option<u64> {
+        self.seen_keys.full_at_line
     }
 
     /// Returns how many bytes are buffered for the current partial line.

@@ -119,8 +119,8 @@ struct ImportBody {
     /// The number of lines that were superseded by a newer version, a deletion or a purged
     /// tombstone.
     older: u64,
-    /// The number of lines whose value has already expired. If such a line includes a version, a
-    /// tombstone is written in place of the value.
+    /// The number of lines whose value has already expired. A tombstone is written in place of the
+    /// value, except with `if_absent`, and with `restamp` if the line includes a version.
     expired: u64,
     /// The number of lines that were invalid or could not be written. See `problems` for the
     /// reasons.
@@ -128,6 +128,11 @@ struct ImportBody {
     /// How many of the `stored` lines were assigned a new version and overwrote an existing value.
     #[serde(skip_serializing_if = "Option::is_none")] #[schema(nullable = false)]
     replaced: Option<u64>,
+    /// With `key_column`, how many rows may have repeated an earlier row's key unnoticed. They came
+    /// after the node had run out of memory for keys, and their key already had a value. A dry run
+    /// counts all rows after that point. Absent if there are none.
+    #[serde(skip_serializing_if = "Option::is_none")] #[schema(nullable = false)]
+    possible_duplicates: Option<u64>,
     /// The keys whose values are missing from the cluster because the import skipped their lines as
     /// `older`. Absent if `older` is 0.
     #[serde(skip_serializing_if = "Option::is_none")] #[schema(nullable = false)]

@@ -62,6 +62,8 @@ pub struct MemoryPlan {
     pub cache_bytes: usize,
     /// Memory for the index of results that were recently stored under idempotency keys.
     pub result_index_bytes: usize,
+    /// How many keys the import of a table remembers to detect duplicates, at eight bytes each.
+    pub table_keys: usize,
 }
 
 impl MemoryPlan {
@@ -96,6 +98,7 @@ impl MemoryPlan {
             watch_bytes: capped(memory / 16, 256 * MIB),
             cache_bytes: capped(memory / 32, 32 * MIB),
             result_index_bytes: capped(spare / 16, 64 * MIB),
+            table_keys: capped(1_000_000 + memory / 256, 16_000_000),
         }
     }
 }

@@ -394,6 +394,22 @@ async fn older_value_does_not_return_after_the_newer_one_expired() {
     }
 }
 
+#[tokio::test]
+async fn expired_line_without_a_version_replaces_the_earlier_value() {
+    let cluster = Cluster::single().await;
+    let node = cluster.at(1);
+    let body = "key,value,expires_at_ms\nk,earlier,\nk,later,7\n";
+
+    for (query, expected_status) in
+        [("", 404), ("?linearizable=true", 404), ("?if_absent=true", 200)]
+    {
+        let result = imported(&node, query, body).await;
+
+        assert_eq!(counts(&result), [2, 1, 0, 0, 1, 0], "{query}: {result}");
+        assert_eq!(node.get("/kv/k").await.status, expected_status, "{query}");
+    }
+}
+
 /// An imported tombstone is dated at its import, and a later backup keeps that date.
 #[tokio::test]
 async fn tombstone_of_an_earlier_import_can_be_imported_again() {
@@ -572,6 +588,30 @@ async fn long_body_is_imported_line_by_line() {
         counts(&imported(&cluster.at(1), "", body + &text).await),
         [5_000, 0, 5_000, 0, 0, 0]
     );
+}
+
+#[tokio::test]
+async fn table_with_too_many_keys_to_remember_reports_possible_duplicates() {
+    let mut setup = Setup { rf: 1, ..Setup::default() };
+    setup.http.memory.table_keys = 2;
+    let cluster = Cluster::start(1, setup).await;
+    let node = cluster.at(1);
+
+    for (options, rows, refused, possible_duplicates) in [
+        ("prefix=unique/", "1 2 3 4 5", 0, None),
+        ("prefix=remembered/", "1 2 3 4 2", 1, None),
+        ("prefix=forgotten/", "1 2 3 4 3", 0, Some(1)),
+        ("prefix=skipped/&if_absent=true", "1 2 3 4 3", 0, Some(1)),
+        ("prefix=unique/", "1 2 3", 0, None),
+        ("dry_run=true", "1 2 3 4 5", 0, Some(2)),
+    ] {
+        let body = format!("id {rows} ").replace(' ', "\n");
+
+        let result = imported(&node, &format!("?key_column=id&{options}"), body).await;
+
+        assert_eq!(result["refused"], refused, "{options}: {result}");
+        assert_eq!(result["possible_duplicates"].as_u64(), possible_duplicates, "{options}");
+    }
 }
 
 #[tokio::test]

@@ -157,6 +157,16 @@ impl Import {
             ));
         }
 
+        if self.dry_run
+            && let Some(rows) = result.possible_duplicates
+        {
+            output::print_note(&format!(
+                "the last {} could not be checked for duplicate keys, because the table has more \
+                 keys than the node can remember",
+                pluralize(rows, "row")
+            ));
+        }
+
         // With `--if-absent`, the user has asked to skip the keys that exist.
         if !self.if_absent
             && let Some(left_out) = &result.left_out
@@ -411,6 +421,16 @@ impl ImportBody {
                 pluralize(purged.count, "key")
             ));
         }
+        if let Some(rows) = self.possible_duplicates
+            && self.valid.is_none()
+        {
+            failures.push(format!(
+                "{} may have repeated the key of an earlier row, because the key had a value \
+                 and the table has more keys than the node can remember; to find out, import it \
+                 under a new --prefix, or through a node with a larger MEMORY_BYTES_MAX",
+                pluralize(rows, "row")
+            ));
+        }
         if !self.complete {
             failures.push(format!("the file is incomplete: {}", self.why_incomplete));
         }
@@ -425,6 +445,15 @@ mod tests {
     use tokio::time::sleep;
 
     use super::*;
+
+    #[test]
+    fn possible_duplicates_fail_an_import_but_not_a_dry_run() {
+        let result =
+            ImportBody { complete: true, possible_duplicates: Some(1), ..ImportBody::default() };
+
+        assert!(result.check_success().is_err());
+        assert!(ImportBody { valid: Some(9), ..result }.check_success().is_ok());
+    }
 
     #[tokio::test(start_paused = true)]
     async fn import_times_out_only_without_progress() {

@@ -342,8 +342,8 @@ fn import(
     chunk_sizes: &[usize],
 ) -> Result<Vec<NumberedLine>, FileError> {
     let key_columns = key_column.map(|name| KeyColumns::parse(name.as_bytes()).unwrap());
-    let mut reader =
-        BodyRecordReader::new(ReadOptions { key_columns, ..ReadOptions::default() }, usize::MAX);
+    let options = ReadOptions { key_columns, table_keys_max: usize::MAX, ..ReadOptions::default() };
+    let mut reader = BodyRecordReader::new(options, usize::MAX);
     let mut rest = Bytes::copy_from_slice(body.as_bytes());
 
     let mut records = Vec::new();

@@ -4,7 +4,7 @@
 //! - Only one partial line and a bounded backlog of lines are kept in memory (see
 //!   `a3_node::kv::import`), so a fast client has to wait. This memory is reserved from the request
 //!   body budget. The reservation grows while a line exceeds the current value size limit. With
-//!   `key_column`, the import also keeps hashes of the first million keys.
+//!   `key_column`, the import also keeps a limited number of hashes of keys.
 //! - The body has no size limit and no overall deadline. Instead, the normal body timeout applies
 //!   to each pause in the upload.
 //! - If the node is stopping, it reports the progress so far without reading the rest of the body.
@@ -143,7 +143,12 @@ pub(super) async fn import(State(api): Api, request: Request) -> Result<Json<Imp
     };
     let content_type = parts.headers.get(CONTENT_TYPE);
     let may_lack_newlines = content_type.is_some_and(|found| media_type(found) == FORM);
-    let read_options = ReadOptions { format, key_columns: params.key_column, may_lack_newlines };
+    let read_options = ReadOptions {
+        format,
+        key_columns: params.key_column,
+        table_keys_max: api.body_budget.table_keys_max(),
+        may_lack_newlines,
+    };
 
     let client = Requester::from_extensions(&parts.extensions);
     let permit = api.import_limit.try_take(&client, 1);
@@ -334,7 +339,9 @@ impl ImportSource<'_> {
             Ok(ParsedLine::Entry { key, entry }) => {
                 let expects_end_line = self.records.format_has_end_line()
                     && matches!(entry, ImportEntry::Exact { .. });
-                self.tally.lock().record_valid_line(expects_end_line);
+                let mut tally = self.tally.lock();
+                tally.record_valid_line(expects_end_line);
+                tally.set_last_checked_line(self.records.last_checked_line());
                 return Some(ImportLine { number, key, entry });
             }
             Ok(ParsedLine::ExportEnd) => self.tally.lock().mark_end_line(),

@@ -31,6 +31,8 @@ pub(super) struct ImportTally {
     has_valid_line: bool,
     /// Whether the file looks like a JSON export, which is incomplete without an `end` line.
     expects_end_line: bool,
+    /// The line after which a table's rows may repeat a key unnoticed.
+    last_checked_line: Option<u64>,
 }
 
 impl ImportTally {
@@ -42,6 +44,18 @@ impl ImportTally {
     pub(super) fn record_valid_line(&mut self, expects_end_line: bool) {
         self.has_valid_line = true;
         self.expects_end_line |= expects_end_line;
+    }
+
+    pub(super) fn set_last_checked_line(&mut self, line: Option<u64>) {
+        self.last_checked_line = line;
+    }
+
+    /// Records a line whose key had a value, or may have had one. A duplicate always finds the
+    /// earlier row's value, so a table of any size is known to have none if all its keys were new.
+    fn record_possible_duplicate(&mut self, line: u64) {
+        if self.last_checked_line.is_some_and(|last| line > last) {
+            *self.body.possible_duplicates.get_or_insert_default() += 1;
+        }
     }
 
     pub(super) fn mark_end_line(&mut self) {
@@ -64,6 +78,7 @@ impl ImportTally {
     pub(super) fn record_preview(&mut self, line: &ImportLine) {
         self.body.lines += 1;
         self.body.valid = self.body.valid.map(|valid| valid + 1);
+        self.record_possible_duplicate(line.number);
 
         if self.body.preview.len() < PREVIEW_LINES_MAX {
             let value = entry_value(&line.entry);
@@ -95,6 +110,10 @@ impl ImportTally {
 
     /// Records the result of writing a line.
     pub(super) fn record_write_result(&mut self, line: u64, key: &Key, result: LineResult) {
+        if matches!(result, LineResult::Replaced | LineResult::Older(_)) {
+            self.record_possible_duplicate(line);
+        }
+
         let counter = match result {
             LineResult::Stored => &mut self.body.stored,
             LineResult::Unchanged => &mut self.body.unchanged,

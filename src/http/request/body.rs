@@ -46,6 +46,7 @@ pub(in crate::http) struct BodyBudget {
     largest_value_bytes: usize,
     batch_bytes_max: usize,
     affordable_line_bytes: usize,
+    table_keys_max: usize,
     timeout: Duration,
     memory_limit: Arc<SharedLimit>,
     /// A lock that lets one request body at a time exceed the memory limit, so that partially read
@@ -103,6 +104,7 @@ impl BodyBudget {
             batch_bytes_max: options.batch_bytes_max,
             // Reads get a quarter of the node's memory. A line and its decoded value may take three.
             affordable_line_bytes: options.memory.read_bytes / 2 * 3,
+            table_keys_max: options.memory.table_keys,
             timeout: options.body_timeout,
             memory_limit: SharedLimit::for_bytes(options.memory.body_bytes),
             over_limit_lock: Arc::default(),
@@ -216,6 +218,11 @@ impl BodyBudget {
     /// Returns the length of the longest line of an import that fits into the node's memory.
     pub(in crate::http) fn affordable_line_bytes(&self) -> usize {
         self.affordable_line_bytes
+    }
+
+    /// Returns how many keys the import of a table may remember to detect duplicates.
+    pub(in crate::http) fn table_keys_max(&self) -> usize {
+        self.table_keys_max
     }
 
     pub(in crate::http) fn limit_for(&self, key: &Key) -> usize {

@@ -41,9 +41,14 @@ const RMW_COUNT_MAX: u32 = u32::MAX / 2;
 /// The write to perform for one line of an import.
 enum LineWrite {
     OriginalVersion(Arc<Mutex<ActiveImport>>),
-    /// Content to write under a new version. The second field holds the record that an earlier
-    /// attempt may have stored, so that a retry reuses its version.
-    NewVersion(NewContent, Option<Arc<Mutex<ActiveImport>>>),
+    /// Content to write under a new version.
+    NewVersion {
+        content: NewContent,
+        /// The record that an earlier attempt may have stored, so that a retry reuses its version.
+        earlier_attempt: Option<Arc<Mutex<ActiveImport>>>,
+        /// Whether `content` is the tombstone of a value that has already expired.
+        has_expired: bool,
+    },
     /// Content to write only if the key has no value. The idempotency key lets a retry recognize
     /// what an earlier attempt has stored.
     IfAbsent(NewContent, IdempotencyId),
@@ -110,11 +115,14 @@ impl Node {
         self.check_joined(Level::Quorum)?;
 
         let outcome = match write {
-            LineWrite::NewVersion(content, earlier_attempt) => {
+            LineWrite::NewVersion { content, earlier_attempt, has_expired } => {
                 let key = line.key.clone();
                 let content = content.clone();
                 let put = Put { key, content, level, deadline };
-                self.coordinator.import_new(put, earlier_attempt).await?
+                match self.coordinator.import_new(put, earlier_attempt).await? {
+                    ImportOutcome::Done(_) if *has_expired => return Ok(LineResult::Expired),
+                    outcome => outcome,
+                }
             }
             LineWrite::IfAbsent(content, idempotency) => {
                 let write = self.import_if_absent(
@@ -140,7 +148,8 @@ impl Node {
             ImportOutcome::Done(ImportVerdict::Stored) => LineResult::Stored,
             ImportOutcome::Done(ImportVerdict::Unchanged) => LineResult::Unchanged,
             ImportOutcome::Done(ImportVerdict::Older { .. }) => LineResult::Older(match write {
-                LineWrite::OriginalVersion(import) | LineWrite::NewVersion(_, Some(import)) => {
+                LineWrite::OriginalVersion(import)
+                | LineWrite::NewVersion { earlier_attempt: Some(import), .. } => {
                     import.lock().await.skip_reason()
                 }
                 _ => None,
@@ -150,7 +159,7 @@ impl Node {
             // This node issued the version itself, so the problem is clock skew rather than bad
             // input.
             ImportOutcome::Refused(Refusal::ClockSkew { .. })
-                if matches!(write, LineWrite::NewVersion(..)) =>
+                if matches!(write, LineWrite::NewVersion { .. }) =>
             {
                 return Err(Failure::unsent(FailureKind::Unavailable, Level::Quorum));
             }
@@ -194,7 +203,9 @@ impl Node {
     ) -> Result<LineWrite, LineResult> {
         let now = self.parts.clock.median_time();
         let new_write = |content| match options.new_writes {
-            WriteMode::Quorum | WriteMode::Linearizable => LineWrite::NewVersion(content, None),
+            WriteMode::Quorum | WriteMode::Linearizable => {
+                LineWrite::NewVersion { content, earlier_attempt: None, has_expired: false }
+            }
             WriteMode::IfAbsent => {
                 // The key is random, because importing the same line again is a new write.
                 let key = self.parts.entropy.uuid().as_u128();
@@ -204,8 +215,20 @@ impl Node {
 
         match &line.entry {
             ImportEntry::New { content, expires_at_ms } => {
-                new_content(content.clone(), *expires_at_ms, now).map(new_write)
+                match new_content(content.clone(), *expires_at_ms, now) {
+                    // Had it arrived a moment before its expiry, the value would have replaced the
+                    // current one, so that one must not survive now either.
+                    Err(LineResult::Expired) if options.new_writes != WriteMode::IfAbsent => {
+                        Ok(LineWrite::NewVersion {
+                            content: NewContent::Tombstone,
+                            earlier_attempt: None,
+                            has_expired: true,
+                        })
+                    }
+                    content => content.map(new_write),
+                }
             }
+            // An expired record is skipped here, because its key may have been renewed since.
             ImportEntry::Exact { content, .. } if options.restamp => {
                 restamp_content(content.clone(), now).map(new_write)
             }

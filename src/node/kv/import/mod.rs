@@ -99,7 +99,8 @@ pub enum LineResult {
     Unchanged,
     /// The key has a newer record, or was deleted and its tombstone purged.
     Older(Option<SkipReason>),
-    /// The value had already expired. If the line had a version, a tombstone was stored instead.
+    /// The value had already expired. A tombstone was stored instead, unless the line was to be
+    /// restamped, or written only if absent.
     Expired,
     Refused(LineRefusal),
 }
