@@ -1,10 +1,14 @@
 //! What the parsers yield in every format: the unvalidated fields of a record, or an error.
 
-use serde::de::{Error as _, IgnoredAny};
-use serde::{Deserialize, Deserializer};
-use serde_json::value::RawValue;
+use serde::Deserialize;
+use serde::de::IgnoredAny;
 
+use super::json::strings::{text_only, text_or_json};
 use crate::rest::problem::BadParameter;
+
+/// The limit for every part of a record except its value. No valid field comes close to it, and the
+/// others may be copied several times, or quoted in an error.
+pub(super) const FIELD_BYTES_MAX: usize = 1024 * 1024;
 
 /// A line number, and the result of parsing that line.
 pub(crate) type NumberedLine = (u64, Result<LineFields, RecordError>);
@@ -22,6 +26,7 @@ pub(crate) struct LineFields {
     pub(crate) written: Option<String>,
     #[serde(alias = "Value", deserialize_with = "text_or_json")]
     pub(crate) value: Option<String>,
+    #[serde(deserialize_with = "text_only")]
     pub(crate) value_base64: Option<String>,
     pub(crate) content_type: Option<String>,
     pub(crate) expires_at_ms: Option<u64>,
@@ -37,17 +42,19 @@ pub(crate) struct LineFields {
     pub(crate) error: Option<IgnoredAny>,
 }
 
-/// Deserializes a JSON string as its contents. Any other JSON value is kept as its original text,
-/// so that large numbers are not rounded.
-fn text_or_json<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<String>, D::Error> {
-    let Some(json) = Option::<&RawValue>::deserialize(deserializer)?.map(RawValue::get) else {
-        return Ok(None);
-    };
-    if json.starts_with('"') {
-        serde_json::from_str(json).map_err(D::Error::custom)
-    } else {
-        Ok(Some(json.to_owned()))
+pub(super) fn is_value_field(name: &str) -> bool {
+    matches!(name, "value" | "Value" | "value_base64")
+}
+
+/// Fails if a field other than the value exceeds [`FIELD_BYTES_MAX`].
+pub(super) fn check_field_length(name: &str, text: &str) -> Result<(), String> {
+    if name.len() > FIELD_BYTES_MAX {
+        return Err(format!("the name of a field can be at most {FIELD_BYTES_MAX} bytes long"));
     }
+    if text.len() > FIELD_BYTES_MAX && !is_value_field(name) {
+        return Err(format!("{name}: only the value can be longer than {FIELD_BYTES_MAX} bytes"));
+    }
+    Ok(())
 }
 
 /// Why a record cannot be parsed. The other records are not affected.

@@ -113,6 +113,7 @@ impl BodyRecordReader {
             (Some(TransferFormat::Ndjson), _) | (None, Some(b'{' | b'[')) => {
                 let key_columns = self.options.key_columns.clone();
                 let mut records = JsonRecordReader::new(key_columns, self.line_bytes_max);
+                records.may_be_csv = self.options.format.is_none();
                 records.push(&start);
                 self.parser = Parser::Json(Box::new(records));
             }
@@ -319,5 +320,72 @@ mod tests {
         let long = BodyRecordReader::new(ReadOptions::default(), 1000)
             .push(vec![b'x'; HEADER_BYTES_MAX].into(), false);
         assert!(long.unwrap_err().detail().contains("a header row"));
+    }
+
+    /// Returns the reason for each rejected record.
+    fn rejections(body: &str, options: ReadOptions) -> Vec<String> {
+        let mut reader = BodyRecordReader::new(options, usize::MAX);
+        reader.push(Bytes::from(body.to_owned()), true).unwrap();
+
+        let records = std::iter::from_fn(|| reader.next_record(true));
+        records.filter_map(|(_, record)| Some(record.err()?.detail)).collect()
+    }
+
+    #[test]
+    fn byte_order_mark_of_a_second_file_is_named() {
+        let record = r#"{"key":"a","value":1}"#;
+        for file in [format!("{record}\n"), record.to_owned(), format!("[\n  {record}\n]\n")] {
+            let body = format!("\u{feff}{file}").repeat(2);
+
+            let reasons = rejections(&body, ReadOptions::default());
+
+            assert!(reasons[0].contains("byte order mark"), "{file}: {reasons:?}");
+        }
+
+        let in_value = rejections("{\"key\":1,\"value\":\"}\u{feff}\"}", ReadOptions::default());
+        assert!(!in_value[0].contains("byte order mark"), "{in_value:?}");
+    }
+
+    #[test]
+    fn csv_that_was_taken_for_json_is_named() {
+        let names_csv = |body, format| {
+            let reasons = rejections(body, ReadOptions { format, ..ReadOptions::default() });
+            reasons[0].contains("--format csv")
+        };
+
+        for csv in ["[id],[name]\n7,Ada\n", "[Report]\nkey,value\n", "{id},name\n", "[a,b\n"] {
+            assert!(names_csv(csv, None), "{csv}");
+            assert!(!names_csv(csv, Some(TransferFormat::Ndjson)), "{csv}");
+        }
+        for json in ["[{ \"key\":1}]", "{\"key\":\"a\"}\njunk\n"] {
+            assert!(!names_csv(json, None), "{json}");
+        }
+    }
+
+    #[test]
+    fn huge_text_outside_the_value_is_rejected_without_being_copied() {
+        let huge = "x".repeat(1024 * 1024 + 1);
+        for body in [
+            format!(r#"{{"key":"{huge}","value":1}}"#),
+            format!(r#"{{"key":"a","{huge}":1}}"#),
+            format!(r#"{{"key":"a","deleted":"{huge}", broken"#) + "}",
+            format!(r#"[{{"key":"a","expires_at_ms":"{huge}"}}]"#),
+            format!(r#"{{"kvs":["{huge}"]}}"#),
+            format!("key,value,content_type\na,1,{huge}\n"),
+        ] {
+            let reasons = rejections(&body, ReadOptions::default());
+
+            let lengths: Vec<_> = reasons.iter().map(String::len).collect();
+            assert!(matches!(lengths[..], [..300]), "{}: {lengths:?}", &body[..30]);
+        }
+
+        for body in [
+            format!(r#"{{"Key":"a","Value":"{huge}"}}"#),
+            format!(r#"[{{"key":"a","flags":0,"value":"{huge}"}}]"#),
+            format!(r#"{{"kvs":[{{"key":"YQ==","mod_revision":3,"value":"{huge}"}}]}}"#),
+            format!("key,value_base64\na,{huge}\n"),
+        ] {
+            assert_eq!(rejections(&body, ReadOptions::default()), [""; 0], "{}", &body[..30]);
+        }
     }
 }

@@ -24,7 +24,7 @@ use a3_types::text::pluralize;
 pub(super) use layout::{CsvLayout, HEADER_BYTES_MAX};
 use layout::{NOT_UTF8, TWO_ROW_HEADER_ADVICE, is_row_number};
 
-use super::fields::{LineFields, NumberedLine, RecordError};
+use super::fields::{LineFields, NumberedLine, RecordError, check_field_length, is_value_field};
 use quotes::{QuoteCheck, QuoteState, SpaceFilter};
 use width::{MeasuredRow, SplitSign, WidthCheck};
 
@@ -40,6 +40,9 @@ pub(super) struct CsvRowReader {
     input: Bytes,
     line_bytes_max: usize,
     layout: CsvLayout,
+    /// The index of each column that has a name. A header may have thousands of others, which must
+    /// not add to the cost of a short row.
+    named_columns: Vec<usize>,
     cell_bytes: Vec<u8>,
     /// The end of each cell in `cell_bytes`.
     cell_ends: Vec<usize>,
@@ -85,6 +88,9 @@ impl CsvRowReader {
             reader,
             input: Bytes::new(),
             line_bytes_max,
+            named_columns: (0..layout.columns.len())
+                .filter(|&i| layout.columns[i].is_some())
+                .collect(),
             cell_bytes,
             cell_ends,
             current_row: CsvRow::default(),
@@ -132,6 +138,11 @@ impl CsvRowReader {
             if let Some(fields) = self.parse_row(row).transpose() {
                 self.width_check.push(self.measure(row, (number, fields)));
             }
+
+            // A huge row has to make way before the caller decodes its value.
+            if self.cell_bytes.len() > HUGE_VALUE_BYTES_MIN {
+                self.cell_bytes = vec![0; HUGE_VALUE_BYTES_MIN];
+            }
         }
 
         if at_eof {
@@ -154,11 +165,6 @@ impl CsvRowReader {
     /// Reads the next row into `cell_bytes` and `cell_ends`, and returns the line on which it
     /// starts.
     fn read_row(&mut self, at_eof: bool) -> Option<(u64, CsvRow)> {
-        // No memory is reserved for a huge row once it has been parsed.
-        if self.current_row.bytes == 0 && self.cell_bytes.len() > HUGE_VALUE_BYTES_MIN {
-            self.cell_bytes = vec![0; HUGE_VALUE_BYTES_MIN];
-        }
-
         while !self.is_finished && (at_eof || !self.input.is_empty()) {
             // `csv_core` interprets empty input as the end of the file.
             let is_final_read = self.input.is_empty();
@@ -264,11 +270,10 @@ impl CsvRowReader {
             return Ok(None);
         }
 
-        let columns = &self.layout.columns;
-        let missing = columns.get(row.cell_count..).unwrap_or_default();
-        let is_short =
-            missing.iter().flatten().any(|column| !OPTIONAL_COLUMNS.contains(&column.as_str()));
-        if last_used >= columns.len() || is_short {
+        let is_short = self
+            .named_columns_from(row.cell_count)
+            .any(|(_, name)| !OPTIONAL_COLUMNS.contains(&name));
+        if last_used >= self.layout.columns.len() || is_short {
             return Err(self.cell_count_error(row));
         }
 
@@ -277,6 +282,19 @@ impl CsvRowReader {
             None => self.row_to_fields(row)?,
         };
         Ok(Some(fields))
+    }
+
+    /// Returns the index and name of each named column, starting at the index `first`.
+    fn named_columns_from(&self, first: usize) -> impl Iterator<Item = (usize, &str)> {
+        let skipped = self.named_columns.partition_point(|index| *index < first);
+        let indexes = self.named_columns[skipped..].iter();
+        indexes.filter_map(|&index| Some((index, self.layout.columns[index].as_deref()?)))
+    }
+
+    /// Returns the index of each column that has a name, or a cell in this row.
+    fn used_columns(&self, row: CsvRow) -> impl Iterator<Item = usize> {
+        let present = 0..row.cell_count.min(self.layout.columns.len());
+        present.chain(self.named_columns_from(row.cell_count).map(|(index, _)| index))
     }
 
     /// Returns a cell's column name and text, or `None` if the cell is ignored.
@@ -314,7 +332,7 @@ impl CsvRowReader {
     /// Formats a row of an arbitrary table as a JSON object, preserving the column order.
     fn row_to_json(&self, row: CsvRow) -> Result<String, RecordError> {
         let mut pairs = Vec::new();
-        for index in 0..self.layout.columns.len() {
+        for index in self.used_columns(row) {
             if let Some((column, text)) = self.column_name_and_text(row, index)? {
                 pairs.push(format!("{}:{}", json!(column), json!(text)));
             }
@@ -324,9 +342,8 @@ impl CsvRowReader {
 
     /// Converts a row that uses the standard columns, such as `key` and `value`.
     fn row_to_fields(&self, row: CsvRow) -> Result<LineFields, RecordError> {
-        let columns = &self.layout.columns;
         let mut fields = LineFields::default();
-        for index in 0..columns.len() {
+        for index in self.used_columns(row) {
             if let Some((column, text)) = self.column_name_and_text(row, index)?
                 && !text.is_empty()
             {
@@ -337,8 +354,8 @@ impl CsvRowReader {
         // If the file has a value column, an empty cell stands for an empty value. Without such a
         // column, the value stays unset, and the row is rejected later.
         if fields.value.is_none() && fields.value_base64.is_none() && !fields.deleted {
-            let has_column = |name: &str| columns.iter().flatten().any(|column| column == name);
-            fields.value = (has_column("value") || has_column("value_base64")).then(String::new);
+            let has_value_column = self.named_columns_from(0).any(|(_, name)| is_value_field(name));
+            fields.value = has_value_column.then(String::new);
         }
 
         // A truncated value must never be stored under its original version, so require proof that
@@ -349,7 +366,7 @@ impl CsvRowReader {
                     "the last row does not end with a newline; the file may be truncated",
                 ));
             }
-            if row.cell_count < columns.len() {
+            if row.cell_count < self.layout.columns.len() {
                 return Err(self.cell_count_error(row));
             }
         }
@@ -379,6 +396,8 @@ fn count_line_breaks(mut previous: Option<u8>, bytes: &[u8]) -> u64 {
 }
 
 fn set_field(fields: &mut LineFields, column: &str, text: &str) -> Result<(), RecordError> {
+    check_field_length(column, text).map_err(RecordError::invalid)?;
+
     let value = || Some(text.to_owned());
     match column {
         "key" => fields.key = value(),

@@ -487,3 +487,27 @@ proptest! {
         prop_assert_eq!(actual, expected);
     }
 }
+
+#[test]
+fn huge_row_is_released_before_its_value_is_decoded() {
+    let body = format!("key,value_base64\na,{}\n", "A".repeat(HUGE_VALUE_BYTES_MIN + 3));
+    let layout = CsvLayout::detect(b"key,value_base64\n", true, None).unwrap().unwrap();
+    let mut rows = CsvRowReader::new(layout, body.into(), usize::MAX);
+
+    assert!(rows.next_row(false).unwrap().1.is_ok());
+
+    assert!(rows.cell_bytes.capacity() <= HUGE_VALUE_BYTES_MIN);
+}
+
+#[test]
+fn short_row_does_not_visit_the_unnamed_columns_of_a_wide_header() {
+    let body = format!("key,value{0}ttl{0}\na,1\n", ",".repeat(8_000));
+    let key_columns = KeyColumns::parse(b"key");
+    let layout = CsvLayout::detect(body.as_bytes(), true, key_columns.as_ref()).unwrap().unwrap();
+    let mut rows = CsvRowReader::new(layout, body.into(), 1000);
+
+    let (_, row) = rows.read_row(true).unwrap();
+
+    assert_eq!(rows.used_columns(row).collect::<Vec<_>>(), [0, 1, 8_001]);
+    assert_eq!(rows.row_to_json(row).unwrap(), r#"{"key":"a","value":"1","ttl":""}"#);
+}

@@ -9,12 +9,14 @@
 
 mod partial;
 mod record;
+pub(super) mod strings;
 
 #[cfg(test)]
 mod tests;
 
 use std::collections::VecDeque;
 
+use a3_types::limits::HUGE_VALUE_BYTES_MIN;
 use serde::de::IgnoredAny;
 
 use super::fields::{LineFields, NumberedLine, RecordError};
@@ -23,6 +25,10 @@ use partial::{LOOKAHEAD_BYTES, PartialRecord, Position};
 use record::EtcdResponse;
 
 const ETCD_JSON: &str = "JSON of etcd";
+const BYTE_ORDER_MARK_ADVICE: &str = "; it contains a byte order mark, which is allowed only at \
+    the start of the file. If you have joined several files, import them one by one";
+const CSV_ADVICE: &str = "; the file was read as JSON because it begins with [ or {. If it is \
+    CSV, use --format csv (REST: ?format=csv)";
 
 #[derive(Debug, Default)]
 pub(super) struct JsonRecordReader {
@@ -42,6 +48,8 @@ pub(super) struct JsonRecordReader {
     /// Whether the first record had a line to itself. Later lines are then expected to be whole
     /// records too, so none of them opens an array of records or is in Consul's format.
     is_json_lines: bool,
+    /// Whether the format was only guessed from the first character.
+    pub(super) may_be_csv: bool,
     /// The kind of file, judged by its first record.
     pub(super) description: Option<&'static str>,
 }
@@ -79,6 +87,11 @@ impl JsonRecordReader {
                     return None;
                 }
                 self.end_last_record();
+            }
+
+            // A huge line that was read again has to make way before its fields are copied.
+            if self.input.len() < self.input.capacity() / 4 {
+                self.input.shrink_to(HUGE_VALUE_BYTES_MIN);
             }
 
             let record = self.record.take()?;
@@ -182,7 +195,9 @@ impl JsonRecordReader {
         let Some(record) = &mut self.record else { return };
         let Some(restart) = record.restart.take() else { return };
 
-        self.reread_bytes += record.text.len() - restart.offset;
+        let returned_bytes = record.text.len() - restart.offset;
+        self.reread_bytes += returned_bytes;
+        self.input.reserve(returned_bytes);
         for byte in record.text.drain(restart.offset..).rev() {
             self.input.push_front(byte);
         }
@@ -206,6 +221,8 @@ impl JsonRecordReader {
         }
 
         let text = text.strip_suffix(b",").unwrap_or(text);
+        // Describing a record may parse it, so do that before its fields take up memory.
+        let description = self.description.unwrap_or_else(|| self.describe(text));
         let mut fields = self.parse(record, text);
         if fields.is_err()
             && self.may_be_etcd()
@@ -215,16 +232,27 @@ impl JsonRecordReader {
             self.description.get_or_insert(ETCD_JSON);
             return None;
         }
-        self.description = self.description.or_else(|| Some(self.describe(text)));
 
-        // A broken record may have swallowed others, so say how far it reaches.
-        if let Err(error) = &mut fields
-            && first_line < last_line
-            && serde_json::from_slice::<IgnoredAny>(text).is_err()
-        {
-            error.detail += &format!("; lines {first_line} to {last_line} were read as one record");
+        if let Err(error) = &mut fields {
+            // A broken record may have swallowed others, so say how far it reaches.
+            if first_line < last_line && serde_json::from_slice::<IgnoredAny>(text).is_err() {
+                error.detail +=
+                    &format!("; lines {first_line} to {last_line} were read as one record");
+            }
+            error.detail += self.likely_cause(record).unwrap_or_default();
         }
+        self.description = Some(description);
         Some((first_line, fields))
+    }
+
+    /// Explains a rejected record if the mistake lies in how the file was made or sent.
+    fn likely_cause(&self, record: &PartialRecord) -> Option<&'static str> {
+        if record.has_stray_byte_order_mark() {
+            return Some(BYTE_ORDER_MARK_ADVICE);
+        }
+
+        let is_first_record = self.description.is_none();
+        (self.may_be_csv && is_first_record && !record.begins_with_field()).then_some(CSV_ADVICE)
     }
 
     fn parse(&self, record: &PartialRecord, text: &[u8]) -> Result<LineFields, RecordError> {

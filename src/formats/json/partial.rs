@@ -20,6 +20,8 @@
 pub(super) const LOOKAHEAD_BYTES: usize = 64 * 1024;
 /// The most consecutive lines with nested objects that are read again. This keeps the time linear.
 const NESTED_LINES_MAX: usize = 16;
+/// The longest record whose buffer grows step by step.
+const GRADUAL_GROWTH_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 /// A place in the file.
 #[derive(Clone, Copy, Debug, Default)]
@@ -85,6 +87,7 @@ impl PartialRecord {
             };
         }
 
+        self.reserve(1, bytes_max);
         self.text.push(byte);
         self.syntax.scan(byte);
         if self.syntax.depth == 0 {
@@ -104,8 +107,18 @@ impl PartialRecord {
         let input = &input[..input.len().min(bytes_max.saturating_sub(self.text.len()))];
         let end = input.iter().position(|byte| matches!(byte, b'"' | b'\\' | b'\n'));
         let length = end.unwrap_or(input.len());
+        self.reserve(length, bytes_max);
         self.text.extend_from_slice(&input[..length]);
         length
+    }
+
+    /// Gives a very long record its full capacity at once, because every later step would copy it.
+    /// The OS commits physical pages only when they are first written.
+    fn reserve(&mut self, extra_bytes: usize, bytes_max: usize) {
+        if self.text.len() + extra_bytes > self.text.capacity().max(GRADUAL_GROWTH_BYTES_MAX) {
+            // If this fails, the buffer can still grow step by step.
+            let _ = self.text.try_reserve_exact(bytes_max.saturating_sub(self.text.len()));
+        }
     }
 
     /// If `byte` begins a line that could be the next record, notes whether it fits into this one.
@@ -135,6 +148,17 @@ impl PartialRecord {
                 self.restart = None;
             }
         }
+    }
+
+    /// Whether the record begins as an object with a quoted field name.
+    pub(super) fn begins_with_field(&self) -> bool {
+        self.text.strip_prefix(b"{").is_some_and(|rest| rest.trim_ascii_start().starts_with(b"\""))
+    }
+
+    /// Whether the record has text outside its object, and contains a byte order mark.
+    pub(super) fn has_stray_byte_order_mark(&self) -> bool {
+        let mark = "\u{feff}".as_bytes();
+        self.syntax.has_junk && self.text.windows(mark.len()).any(|bytes| bytes == mark)
     }
 
     /// Whether the record is broken, and has had `lookahead_bytes` more in which to close.

@@ -1,11 +1,15 @@
 //! Parses a JSON record from `a3 export`, `consul kv export` or `etcdctl get`.
 
+use std::fmt;
+
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use serde::Deserialize;
-use serde::de::IgnoredAny;
+use serde::de::{DeserializeOwned, Error as _, IgnoredAny, MapAccess, Visitor};
+use serde::{Deserialize, Deserializer as _};
+use serde_json::value::RawValue;
 
-use crate::formats::fields::{LineFields, RecordError};
+use super::strings::text_only;
+use crate::formats::fields::{FIELD_BYTES_MAX, LineFields, RecordError, check_field_length};
 
 /// An upper bound on the text before the records of an etcd response.
 const ETCD_HEAD_BYTES_MAX: usize = 1024;
@@ -21,7 +25,7 @@ struct ConsulRecord {
     key: String,
     #[serde(alias = "Flags")]
     flags: u64,
-    #[serde(default, alias = "Value")]
+    #[serde(default, alias = "Value", deserialize_with = "text_only")]
     value: Option<String>,
 }
 
@@ -29,8 +33,8 @@ struct ConsulRecord {
 #[derive(Deserialize)]
 struct EtcdRecord {
     key: String,
-    #[serde(default)]
-    value: String,
+    #[serde(default, deserialize_with = "text_only")]
+    value: Option<String>,
     #[serde(rename = "mod_revision")]
     _revision: IgnoredAny,
     lease: Option<IgnoredAny>,
@@ -56,12 +60,12 @@ struct EtcdHeader {
 
 impl EtcdResponse {
     pub(super) fn parse(text: &[u8]) -> Option<Self> {
-        let response: Self = serde_json::from_slice(text).ok()?;
+        let response: Self = parse_object(text).ok()?;
 
         // Other files may also have a `header` or a `count`, so look for a field only etcd uses.
         let cluster_id = response.header.as_ref().and_then(|header| header.cluster_id);
         let is_from_etcd = cluster_id.is_some() || response.kvs.is_some();
-        (is_object(text) && is_from_etcd).then_some(response)
+        is_from_etcd.then_some(response)
     }
 
     /// Whether `head` is a response up to the bracket that opens its records.
@@ -72,12 +76,12 @@ impl EtcdResponse {
 }
 
 pub(super) fn is_consul_record(text: &[u8]) -> bool {
-    serde_json::from_slice::<ConsulRecord>(text).is_ok()
+    parse_object::<ConsulRecord>(text).is_ok()
 }
 
 /// Parses a record within an etcd response.
 pub(super) fn parse_etcd_record(text: &[u8]) -> Result<LineFields, RecordError> {
-    let record = serde_json::from_slice::<EtcdRecord>(text);
+    let record = parse_object::<EtcdRecord>(text);
     record.map_err(|error| RecordError::invalid(explain_error(&error, text)))?.into_fields()
 }
 
@@ -90,14 +94,11 @@ pub(super) fn parse_record(text: &[u8]) -> Result<LineFields, RecordError> {
         Ok(fields) => return Ok(fields),
         Err(error) => error,
     };
-    if !is_object(text) {
-        return Err(error);
-    }
 
-    if let Ok(record) = serde_json::from_slice::<ConsulRecord>(text) {
+    if let Ok(record) = parse_object::<ConsulRecord>(text) {
         return record.into_fields();
     }
-    if let Ok(record) = serde_json::from_slice::<EtcdRecord>(text) {
+    if let Ok(record) = parse_object::<EtcdRecord>(text) {
         return record.into_fields();
     }
     Err(error)
@@ -113,7 +114,37 @@ pub(super) fn parse_line(text: &[u8]) -> Result<LineFields, RecordError> {
     if !is_object(text) {
         return Err(RecordError::invalid("the line is not a JSON object"));
     }
-    serde_json::from_slice(text).map_err(|error| RecordError::invalid(explain_error(&error, text)))
+    parse_object(text).map_err(|error| RecordError::invalid(explain_error(&error, text)))
+}
+
+/// Deserializes an object, after making sure that serde cannot copy or quote a huge part of it.
+fn parse_object<T: DeserializeOwned>(text: &[u8]) -> serde_json::Result<T> {
+    if !is_object(text) {
+        return Err(serde_json::Error::custom("expected an object"));
+    }
+    if text.len() > FIELD_BYTES_MAX {
+        serde_json::Deserializer::from_slice(text).deserialize_map(FieldLengthCheck)?;
+    }
+    serde_json::from_slice(text)
+}
+
+/// Applies [`check_field_length`] to each field of an object, without copying any.
+struct FieldLengthCheck;
+
+impl<'de> Visitor<'de> for FieldLengthCheck {
+    type Value = ();
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an object")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut object: A) -> Result<(), A::Error> {
+        while let Some((name, json)) = object.next_entry::<&RawValue, &RawValue>()? {
+            check_field_length(name.get().trim_matches('"'), json.get())
+                .map_err(A::Error::custom)?;
+        }
+        Ok(())
+    }
 }
 
 /// Rewrites a serde error into advice for someone who is importing a file.
@@ -139,7 +170,7 @@ fn lacks_key(text: &[u8]) -> bool {
         #[serde(alias = "Key", alias = "key_base64")]
         key: Option<IgnoredAny>,
     }
-    serde_json::from_slice(text).is_ok_and(|object: KeyField| object.key.is_none())
+    parse_object(text).is_ok_and(|object: KeyField| object.key.is_none())
 }
 
 /// Whether `text` starts like a JSON object. This check is needed because serde would also
@@ -173,7 +204,7 @@ impl EtcdRecord {
 
         Ok(LineFields {
             key_base64: Some(self.key),
-            value_base64: Some(self.value),
+            value_base64: Some(self.value.unwrap_or_default()),
             ..LineFields::default()
         })
     }

@@ -324,3 +324,16 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn huge_line_that_is_read_again_does_not_stay_in_the_input() {
+    let huge = "x".repeat(3 << 20);
+    let body = format!("{A}\n{{\"value\":\n{{\"key\":\"huge\",\"value\":\"{huge}\"}}\n{B}\n");
+    let mut reader = JsonRecordReader::new(None, usize::MAX);
+    reader.push(body.as_bytes());
+
+    let (_, fields) = std::iter::from_fn(|| reader.next_record(true)).nth(2).unwrap();
+
+    assert_eq!(fields.unwrap().key.unwrap(), "huge");
+    assert!(reader.input.capacity() < huge.len());
+}
