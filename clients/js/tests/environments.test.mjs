@@ -11,7 +11,7 @@ import { connect } from "a3-store";
 import { buildSync } from "esbuild";
 import { serve } from "./helpers.mjs";
 
-const headers = { "a3-version": "1-1-0", "a3-node": "n1" };
+const headers = { "a3-version": "1-1-0", "a3-node": "n1", "x-request-id": "1" };
 
 /** Returns the port that the browser bundle contacts if it finds these globals. */
 async function portOfBundle(globals) {
