@@ -489,8 +489,8 @@ class Store {
   }
 
   /**
-   * If a task was started on a test cluster, closes it with that cluster, so that it reaches neither
-   * real data nor the next test. Returns a function that unregisters the task.
+   * If a task was started on a test cluster, closes it with that cluster, so that it reaches
+   * neither real data nor the next test. Returns a function that unregisters the task.
    * @param {{close(): unknown}} task
    */
   #closeAfterTest(task) {
