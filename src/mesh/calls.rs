@@ -12,7 +12,7 @@
 use std::sync::Arc;
 
 use a3_ports::{PeerError, PeerReply, PeerRequest};
-use a3_types::{Edit, InstanceId};
+use a3_types::InstanceId;
 use tokio::time::{Instant, timeout_at};
 
 use super::channels::{ChannelPool, PooledChannel};
@@ -109,11 +109,6 @@ impl UnaryCalls {
             PeerRequest::Replace { .. } => send!(replace(ReplaceRequest)),
             PeerRequest::Vote { .. } => send!(vote(VoteRequest)),
             PeerRequest::Access { .. } => send!(access(AccessRequest)),
-            PeerRequest::Propose { proposal, .. }
-                if matches!(proposal.edit, Edit::Update { .. }) =>
-            {
-                send!(propose_update(ProposeRequest))
-            }
             PeerRequest::Propose { .. } => send!(propose(ProposeRequest)),
             PeerRequest::GetChunkHash { .. } => {
                 send!(get_chunk_hash(ChunkHashRequest), record_repair_sent, record_repair_received)

@@ -18,8 +18,6 @@ use tonic::Status;
 
 use crate::mesh::wire::proto::{self, Piece, reply, request};
 
-/// Release 0.12.0 sends pieces only to a peer that sets this key in a stream's metadata.
-pub(super) const PIECES_HEADER: &str = "a3-pieces";
 const PIECE_BYTES: usize = 256 * 1024;
 /// If a peer stalls in the middle of a value for this long, its share of the memory budget is
 /// released, so that it cannot block other peers.

@@ -7,7 +7,7 @@ use a3_ports::{PeerHandler, PeerReply, PeerRequest};
 use futures_util::stream::{BoxStream, StreamExt, TryStreamExt};
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
-use tonic::metadata::{MetadataMap, MetadataValue};
+use tonic::metadata::MetadataMap;
 use tonic::transport::Server;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -15,8 +15,7 @@ use super::Options;
 use super::accept::{CertifiedInstance, accept_connections};
 use super::endpoint::{MESSAGE_BYTES_CEILING, STREAMS_MAX};
 use super::metrics::Metrics;
-use super::pieces::{PIECES_HEADER, Reassembler, split_into_pieces};
-use super::stream::forwards::PROPOSALS_HEADER;
+use super::pieces::{Reassembler, split_into_pieces};
 use super::stream::link::{LANE_HEADER, LINK_HEADER, lane_name};
 use super::stream::link_registry::{LinkRegistry, StreamGuard};
 use super::stream::pending::Lane;
@@ -121,10 +120,7 @@ impl MeshService {
         };
         let replies = replies.map_ok(|message| split_into_pieces(message).map(Ok));
 
-        let mut response = Response::new(replies.try_flatten().boxed());
-        response.metadata_mut().insert(PIECES_HEADER, MetadataValue::from_static("1"));
-        response.metadata_mut().insert(PROPOSALS_HEADER, MetadataValue::from_static("1"));
-        response
+        Response::new(replies.try_flatten().boxed())
     }
 
     /// Verifies the sender of a unary request, then passes the request to the handler. Returns the

@@ -18,8 +18,6 @@ use super::batcher::Batcher;
 use crate::mesh::wire::proto;
 use crate::mesh::{Options, message_size};
 
-/// Release 0.12.0 uses a stream for proposals only if its peer sets this key in the metadata.
-pub(in crate::mesh) const PROPOSALS_HEADER: &str = "a3-proposals";
 /// Larger proposals are sent as unary calls, so that they do not delay small requests.
 const FORWARD_BYTES_MAX: usize = 16 * 1024;
 

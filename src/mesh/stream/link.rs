@@ -17,12 +17,11 @@ use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 
-use super::forwards::PROPOSALS_HEADER;
 use super::peer::{ConnectionAttempt, MatchedReply, Outbox, Peer};
 use super::pending::Lane;
 use crate::mesh::context::MeshContext;
 use crate::mesh::endpoint;
-use crate::mesh::pieces::{PIECES_HEADER, split_into_pieces};
+use crate::mesh::pieces::split_into_pieces;
 use crate::mesh::progress::ReceivedByteCounter;
 use crate::mesh::wire::replica::{self, TopologyCache};
 use crate::mesh::wire::{forward, proto, status};
@@ -163,10 +162,8 @@ async fn open_stream(
 
     let outbox = Outbox::new(peer.clone(), shared.clone(), attempt.clone(), lane);
     let mut request = Request::new(outbox.flat_map(split_into_pieces));
-    request.metadata_mut().insert(PIECES_HEADER, MetadataValue::from_static("1"));
     request.metadata_mut().insert(LINK_HEADER, link);
     request.metadata_mut().insert(LANE_HEADER, MetadataValue::from_static(lane_name(lane)));
-    request.metadata_mut().insert(PROPOSALS_HEADER, MetadataValue::from_static("1"));
 
     let sent_at = Instant::now();
     let to_error = |status| setup_error(status::to_peer_error(&status));

@@ -40,7 +40,7 @@ pub struct ProposalTimeout {
     pub patience_ms: u32,
     /// How long the client still waits at most, if known.
     pub client_wait_ms: Option<u32>,
-    /// When these times began. A follower has none, and nodes of release 0.12.0 send none.
+    /// When these times began. A follower has none.
     pub sent: Option<SendTime>,
 }
 
