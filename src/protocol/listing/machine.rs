@@ -8,6 +8,7 @@
 //! Invariants:
 //! - Keys are in ascending order. At `quorum`, each live key that a majority of its group has when
 //!   the walk passes it is listed once.
+//! - A partial page names every slot that the walk has skipped, even under an earlier topology.
 //! - A common prefix is listed if the newest copy of one of its keys is live.
 //! - A damaged copy does not count. The key is read at quorum ([`ListingState::Unsure`]), which
 //!   repairs the copy. If the read fails, the key is listed without its record.
@@ -102,7 +103,7 @@ pub struct KeyPage {
     pub strict: bool,
     /// Whether the page is guaranteed to reflect every acknowledged write, except those at `one`.
     pub covered: bool,
-    /// The unavailable slots. Their keys are not on the page.
+    /// The slots that were unavailable for all or part of the page, which may lack their keys.
     pub missing: SlotSet,
 }
 
@@ -147,6 +148,9 @@ pub struct ListingMachine {
     /// Whether all single-key reads, and all scans before a topology change, were strict. The current
     /// scans are tracked separately, in `sources`.
     was_strict: bool,
+    /// The slots that the walk skipped before a topology change. They may be available by now, but
+    /// the walk does not go back for their keys.
+    skipped_slots: SlotSet,
     bytes: usize,
 }
 
@@ -176,6 +180,7 @@ impl ListingMachine {
             has_seen_stale_copy: false,
             tombstone_checks_left: TOMBSTONE_CHECKS_MAX,
             was_strict: true,
+            skipped_slots: SlotSet::NONE,
             bytes: 0,
         }
     }
@@ -196,6 +201,7 @@ impl ListingMachine {
     ) -> Vec<ScanToSend> {
         if self.has_advanced() {
             self.was_strict &= self.sources.is_strict();
+            self.skipped_slots = self.missing_slots();
         }
 
         self.ring = ring;
@@ -329,8 +335,9 @@ impl ListingMachine {
         })
     }
 
+    /// Returns the slots that are unavailable, or that the walk has skipped.
     pub fn missing_slots(&self) -> SlotSet {
-        self.sources.missing_slots()
+        self.skipped_slots.iter().chain(self.sources.missing_slots().iter()).collect()
     }
 
     /// Returns each node whose scan failed, and why.
@@ -350,11 +357,7 @@ impl ListingMachine {
         KeyPage {
             strict,
             covered: strict || self.request.level != Level::One,
-            missing: if self.request.partial {
-                self.sources.missing_slots()
-            } else {
-                SlotSet::NONE
-            },
+            missing: if self.request.partial { self.missing_slots() } else { SlotSet::NONE },
             next: if is_last_page { None } else { self.position },
             items: self.items,
             common_prefixes: self.common_prefixes,

@@ -616,3 +616,37 @@ fn page_keeps_listed_keys_after_a_topology_change() {
     let listed: Vec<Key> = machine.into_page().items.into_iter().map(|item| item.key).collect();
     assert_eq!(listed, world.truth.keys().cloned().collect::<Vec<_>>(), "each key once, in order");
 }
+
+#[test]
+fn partial_page_names_the_slots_that_it_skipped_under_an_earlier_topology() {
+    let keys = (0..200).map(|i| (format!("k{i:03}"), vec![(true, 0, 9)])).collect();
+    let mut world = world(3, 1, keys, Vec::new());
+    let all_reachable = |_| Reachability::Reachable;
+    let without_n3 = |node| match node {
+        NodeNum(3) => Reachability::Disconnected,
+        _ => Reachability::Reachable,
+    };
+    let mut machine = ListingMachine::new(
+        ListRequest { partial: true, ..request("", "", 1_000) },
+        ClusterHealthView::new(NodeNum(1)).into(),
+        Arc::clone(&world.ring),
+        Hlc::from_ms(NOW),
+    );
+
+    for mut to_send in machine.start(&without_n3) {
+        to_send.scan.limit = 20;
+        machine.on_reply(to_send.number, world.reply(&to_send), &without_n3);
+    }
+    let mut in_flight = machine.restart(Arc::clone(&world.ring), &all_reachable);
+    while machine.state() == ListingState::Waiting {
+        let to_send = in_flight.pop().unwrap();
+        in_flight.extend(machine.on_reply(to_send.number, world.reply(&to_send), &all_reachable));
+    }
+
+    let page = machine.into_page();
+    assert!(page.items.len() < world.truth.len());
+    for key in world.truth.keys() {
+        let is_listed = page.items.iter().any(|item| item.key == *key);
+        assert!(is_listed || page.missing.contains(world.ring.token(key).slot()), "{key}");
+    }
+}
