@@ -257,10 +257,16 @@ impl Coordinator {
                 read.epoch,
                 read.deadline,
             ));
-            let holders = repair.await.map_err(|failure| Failure { outcome: None, ..failure })?;
+            let holders = match repair.await {
+                Ok(holders) => holders,
+                Err(failure) if read.machine.may_skip_repair(record, &failure.failed) => {
+                    failure.acked
+                }
+                Err(failure) => return Err(Failure { outcome: None, ..failure }),
+            };
 
-            // If the repair relied on hints, a later read of the home replicas may still miss this
-            // record.
+            // If the repair relied on hints or found no disk space, a later read of the home
+            // replicas may still miss this record.
             strict &= placement.meets(Level::Quorum, |node| holders.contains(&node));
         }
 

@@ -263,6 +263,33 @@ impl ReadMachine {
             || self.up_to_date_nodes().is_empty()
     }
 
+    /// Whether the read may return `record` although its repair has failed for these reasons.
+    ///
+    /// A quorum has replied, so the record reflects every acknowledged write. The repair only keeps
+    /// later reads from going back in time, which a read at `quorum` gives up if a disk is full. It
+    /// does not if a removed value could then return: one that has expired, or one whose tombstone
+    /// was purged. A full disk refuses a write without checking its purge floor.
+    pub fn may_skip_repair(&self, record: &Record, failures: &[(NodeNum, ReplyError)]) -> bool {
+        let lacks_space = |reason: &ReplyError| {
+            reason.lacks_space() || *reason == ReplyError::Refused(Refusal::HintsFull)
+        };
+        let has_not_replied = |reason: &ReplyError| {
+            matches!(reason, ReplyError::Peer(_) | ReplyError::NoReply | ReplyError::NotAsked)
+        };
+        let reasons = || failures.iter().map(|(_, reason)| reason);
+        let lacks_only_space = reasons().any(lacks_space)
+            && reasons().all(|reason| lacks_space(reason) || has_not_replied(reason));
+
+        let may_be_deleted = !record.is_tombstone()
+            && record.version <= self.purged_up_to
+            && self.replies.any(|reply| *reply == Reply::Given(None));
+
+        self.level == Level::Quorum
+            && lacks_only_space
+            && !record.version.is_expiry()
+            && !may_be_deleted
+    }
+
     /// Returns the home replicas that have the newest record.
     pub fn up_to_date_nodes(&self) -> SmallVec<[NodeNum; 4]> {
         let Some(newest) = self.record.as_ref().map(Record::copy_order) else {

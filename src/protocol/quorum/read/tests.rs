@@ -548,3 +548,22 @@ fn equal_copies_need_no_repair_while_an_outage_holds_up_a_change() {
         assert!(!machine.needs_repair(), "{groups:?}");
     }
 }
+
+#[test]
+fn repair_is_not_skipped_for_a_value_whose_tombstone_may_have_been_purged() {
+    let value = record(version(5, 1), Some("v"));
+    let failures = [(n(2), ReplyError::Refused(Refusal::DiskFull))];
+
+    for (purged_up_to, may_skip) in [(4, true), (6, false)] {
+        let placement = placement(&[&[1, 2, 3]], &[]);
+        let mut read = ReadMachine::new(placement, Level::Quorum, Hlc::ZERO, false);
+        let floor = Floor { version: version(purged_up_to, 1), ..Default::default() };
+        let copy = ReplicaReply::Record { record: Some(value.clone()), floor: Default::default() };
+
+        read.start(&ClusterHealthView::new(n(1)), &down(&[3]));
+        read.on_reply(n(1), Ok(copy), &down(&[3]));
+        read.on_reply(n(2), Ok(ReplicaReply::Version { seen: None, floor }), &down(&[3]));
+
+        assert_eq!(read.may_skip_repair(&value, &failures), may_skip);
+    }
+}
