@@ -12,11 +12,6 @@
 //! cannot outlive their results. They have their own limit on the batched stream, because they
 //! could otherwise block the prepares that they are waiting for.
 //!
-//! Some optimizations were measured and rejected. Sending a large value only in the accept saves at
-//! most 7% of CPU time at 16 kB, and needs another path for replicas that missed the accept. A
-//! cache of registers could save less than 9%. Fat LTO, fewer copies, grouped results and one
-//! thread per node each save at most 4%.
-//!
 //! After a slow batch, the proposer answers retries from memory (`retry_cache`). A preempted round
 //! does not wait for a replica that has timed out
 //! (`protocol::register::proposer::timed_out_replicas`).

@@ -36,7 +36,8 @@
 //! write. A home replica therefore reports a newer version (`Superseded`), and so does a fallback
 //! ([`crate::fallback`]). Once a quorum has replied, the coordinator *restamps* the write: it sends
 //! it once more, with a timestamp above all that they reported. Any two majorities of the group
-//! share a node, so a write at `quorum` gets a higher version than every acknowledged one.
+//! share a node, so a write at `quorum` gets a higher version than every write that was acknowledged
+//! at `quorum` or above. One that was acknowledged at `one` may still beat it.
 //!
 //! Invariants:
 //! - Every copy that counts is on a disk, either at a home replica or as a counted hint for a home
