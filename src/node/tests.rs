@@ -49,6 +49,7 @@ async fn node_rejects_writes_until_it_has_compared_its_clock() {
         content: NewContent::Tombstone,
         level: Level::Quorum,
         deadline: (Instant::now() + Duration::from_millis(100)).into(),
+        first_attempt_ms: None,
     };
 
     let joining = node.join_cluster();

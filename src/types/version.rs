@@ -130,6 +130,11 @@ impl Version {
         self.rmw & 1 == 1
     }
 
+    /// Whether a conditional write has given the key this version, or the value that expired in it.
+    pub fn follows_conditional_write(&self) -> bool {
+        self.rmw > 1
+    }
+
     /// Whether a node could have assigned this version to a record written at `written`. The
     /// version's timestamp may be earlier than `written`, because a conditional write inherits it
     /// from the previous record or the purge floor. It is zero if it comes from

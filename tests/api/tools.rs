@@ -384,6 +384,32 @@ async fn write_is_applied_only_within_its_time_window() {
 }
 
 #[tokio::test]
+async fn retry_does_not_undo_an_update_on_top_of_its_first_attempt() {
+    let cluster = Cluster::of_three().await;
+    let node = cluster.at(1);
+    let late = node.request("PUT", "/kv/k", &[("a3-deadline", "0")], "100").await;
+    let retry = [("a3-first-attempt", late.header("a3-time").unwrap())];
+    let attempt = cluster.at(2).request("PUT", "/kv/k", &[], "100").await;
+
+    let completed = node.request("PUT", "/kv/k", &retry, "100").await;
+    assert_eq!(completed.header("etag"), attempt.header("etag"));
+
+    assert_eq!(node.request("PATCH", "/kv/k?add=-1", &[], "").await.status, 200);
+    for method in ["PUT", "DELETE"] {
+        let problem = node.request(method, "/kv/k", &retry, "").await.problem(409, "overtaken");
+        assert_eq!(problem["outcome"], "unknown");
+    }
+
+    let batch = r#"{"ops":[{"op":"put","key":"k","value":"100"},{"op":"delete","key":"other"}]}"#;
+    let results = &node.request("POST", "/batch", &retry, batch).await.json()["results"];
+    assert_eq!(results[0]["problem"]["code"], "overtaken");
+    assert_eq!(results[1]["status"], 200);
+
+    assert_eq!(node.request("PUT", "/kv/k", &[("a3-first-attempt", "now")], "").await.status, 400);
+    assert_eq!(node.get("/kv/k").await.body, "99");
+}
+
+#[tokio::test]
 async fn request_for_another_cluster_is_refused() {
     let cluster = Cluster::of_three().await;
     let node = cluster.at(1);

@@ -230,6 +230,7 @@ impl Prober<'_> {
                 content: NewContent::Tombstone,
                 level: Level::Quorum,
                 deadline: deadline.into(),
+                first_attempt_ms: None,
             };
             node.write(Write::Plain(put))
                 .await

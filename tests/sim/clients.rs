@@ -368,7 +368,9 @@ async fn perform(
         (None, Edit::Touch { .. } | Edit::Update { .. }) => {
             unreachable!("touches and updates are always conditional")
         }
-        (None, Edit::Write(content)) => Write::Plain(Put { key, content, level, deadline }),
+        (None, Edit::Write(content)) => {
+            Write::Plain(Put { key, content, level, deadline, first_attempt_ms: None })
+        }
         (Some(Conditional { precondition, .. }), edit) => {
             let idempotency = request.idempotency_id();
             let condition = precondition.condition();

@@ -43,10 +43,12 @@ mod listing;
 mod network;
 mod network_profile;
 mod operator;
+mod partial_listings;
 mod record_log;
 mod recording;
 mod replaced_instance;
 mod restores;
+mod retried_writes;
 mod rollback;
 mod runner;
 mod runtime;
@@ -133,6 +135,9 @@ const REQUIRED_EVENTS: &[&str] = &[
     "tokens: a node waited for the list",
     "list: strict",
     "list: sloppy",
+    "list: partial",
+    "retried write: completed its attempt",
+    "retried write: failed after an update",
     "watch: reported changes",
     "watch: moved",
     "watch: cursor expired",
@@ -224,6 +229,21 @@ async fn simulate(world: &Arc<World>) -> Verdict {
     tokens::wait_for_agreement(world, &tokens).await?;
     if has_watches(world) {
         streams::run(world).await?;
+    }
+    run_phases_with_own_keys(world, clocks_corrected_at).await
+}
+
+/// Runs the scenarios that check their results themselves. They come last, because the other checks
+/// do not know their keys.
+async fn run_phases_with_own_keys(world: &Arc<World>, clocks_corrected_at: Instant) -> Verdict {
+    if retried_writes::is_enabled(world.seed) {
+        world.recover_without_purge().await?;
+        retried_writes::run(world).await?;
+    }
+    if partial_listings::is_enabled(world) {
+        sleep_until(clocks_corrected_at + availability::CLOCK_CORRECTION_DELAY).await;
+        world.recover_without_purge().await?;
+        partial_listings::run(world).await?;
     }
     Ok(())
 }
@@ -322,19 +342,21 @@ fn seed_filter() -> fn(u64) -> bool {
         Ok("crowds") => |seed| world(seed).has_contention(),
         Ok("full") => |seed| full_disks::is_enabled(&world(seed)),
         Ok("hints") => |seed| late_hints::is_enabled(&world(seed)),
+        Ok("partial") => |seed| partial_listings::is_enabled(&world(seed)),
         Ok("purges") => |seed| world(seed).grace.is_some(),
         Ok("rivals") => |seed| faults::has_rival_proposers(&world(seed)),
         Ok("sites") => |seed| sites::is_enabled(&world(seed)),
         Ok("sickness") => degradation::is_enabled,
         Ok("imports") => imports::is_enabled,
         Ok("listings") => listing::is_enabled,
+        Ok("retries") => retried_writes::is_enabled,
         Ok("operator") => operator::is_enabled,
         Ok("tokens") => tokens::is_enabled,
         Ok("watches") => watch::is_enabled,
         Ok(other) => panic!(
             "unknown SIM_ONLY={other}; expected aging, availability, batches, changes, clocks, \
-             counters, crowds, full, hints, imports, listings, operator, purges, rivals, sickness, \
-             sites, succession, tokens or watches"
+             counters, crowds, full, hints, imports, listings, operator, partial, purges, retries, \
+             rivals, sickness, sites, succession, tokens or watches"
         ),
         Err(_) => |_| true,
     }

@@ -22,7 +22,7 @@ use super::timeout::{Scope, default_timeout};
 use super::write_kind::WriteKind;
 use crate::http::problem::Problem;
 use crate::http::request::conditions::{WriteConditions, prefers_representation};
-use crate::http::request::deadline::client_deadline;
+use crate::http::request::deadline::{client_deadline, first_attempt_ms};
 use crate::http::request::shares::Requester;
 use crate::http::response::budget::ResponseMemory;
 use crate::http::response::wait::Wait;
@@ -57,7 +57,9 @@ impl WriteRequest<'_> {
         permit.deadline.client_leaves_at =
             client_deadline(&api.node, &parts.headers, permit.deadline.end())?;
 
-        let mut write = self.into_write(&api.default_ttls, level, permit.deadline);
+        let first_attempt_ms = first_attempt_ms(&parts.headers)?;
+        let mut write =
+            self.into_write(&api.default_ttls, level, permit.deadline, first_attempt_ms);
         // Only a plain write stops at the client's deadline. A conditional write is abandoned then,
         // but may still finish, because a retry can reuse its result.
         if let Write::Plain(put) = &mut write {
@@ -118,6 +120,7 @@ impl WriteRequest<'_> {
         default_ttls: &PrefixRules<Option<Ttl>>,
         level: Level,
         deadline: Deadline,
+        first_attempt_ms: Option<u64>,
     ) -> Write {
         let Self { key, conditions, method, edit, has_ttl } = self;
 
@@ -128,7 +131,7 @@ impl WriteRequest<'_> {
 
         match edit.with_default_ttl(default_ttl) {
             Edit::Write(content) if conditions.is_empty() => {
-                Write::Plain(Put { key, content, level, deadline })
+                Write::Plain(Put { key, content, level, deadline, first_attempt_ms })
             }
             edit => {
                 let condition = conditions.condition;

@@ -287,14 +287,16 @@ fn add_request_header(operation: &mut Operation, name: &str, schema: Object, hel
     operation.parameters.get_or_insert_default().push(RefOr::T(parameter.build()));
 }
 
-/// Documents the `A3-Deadline` and `A3-Not-Before` headers, which prevent a delayed write from
-/// being applied after the client has given up on it.
+/// Documents the headers that keep a delayed or repeated write from undoing later ones. Listing
+/// `A3-First-Attempt` as a parameter would change the signatures in generated clients.
 fn describe_deadline(operation: &mut Operation) {
     let headers = [
         (
             "A3-Deadline",
             "The Unix time in milliseconds after which the write is rejected. It is compared with \
-             the cluster's clock, which is reported in the A3-Time response header.",
+             the cluster's clock, which is reported in the A3-Time response header. The retry of \
+             an unconditional write can also send the time of its first attempt in \
+             A3-First-Attempt, so that it does not undo a conditional write on top of that attempt.",
         ),
         ("A3-Not-Before", "The time before which the write is rejected. Used with A3-Deadline."),
     ];

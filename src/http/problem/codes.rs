@@ -114,6 +114,11 @@ codes! {
         "The request kept losing to other conditional writes to this key until it timed out. Your \
          write was not applied and never will be. Read the key, then send the write again with a \
          condition on the current version.";
+    Overtaken = "overtaken", CONFLICT, false, "The retry could undo a conditional write",
+        "Since the time in A3-First-Attempt, the key was written and then changed by a conditional \
+         write or an update. That write may have been your earlier attempt, so the retry wrote \
+         nothing, and the outcome of your write is unknown. Read the key to decide whether to \
+         write it again.";
     VersionConflict = "version-conflict", CONFLICT, false,
         "The version already exists with a different value",
         "The key already has this version with a different value, and was left unchanged. This \

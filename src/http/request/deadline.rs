@@ -1,4 +1,4 @@
-//! The deadline that a client sets for one attempt of a write.
+//! The times that a client sends with one attempt of a write, above all its deadline.
 //!
 //! A client that gets no response retries at another node, but the network may still deliver its
 //! first attempt. That attempt would get a fresh timestamp and overwrite everything written since.
@@ -19,6 +19,8 @@ pub(in crate::http) static A3_TIME: HeaderName = HeaderName::from_static("a3-tim
 /// The header that gives the earliest time at which a write may arrive. The node uses it to detect
 /// a client whose clock is ahead, because such a client's deadlines would expire too late.
 static A3_NOT_BEFORE: HeaderName = HeaderName::from_static("a3-not-before");
+/// The header that marks a retry, and says when its first attempt was sent.
+static A3_FIRST_ATTEMPT: HeaderName = HeaderName::from_static("a3-first-attempt");
 
 /// Returns the client's `A3-Deadline`, if it has sent one, but no later time than `node_deadline`.
 ///
@@ -50,6 +52,14 @@ pub(in crate::http) fn client_deadline(
     }
 
     Ok(Some(now + Duration::from_millis(deadline_ms - now_ms).min(node_deadline - now)))
+}
+
+/// Returns the client's `A3-First-Attempt`, if it has sent one.
+///
+/// # Errors
+/// Fails if the header is malformed.
+pub(in crate::http) fn first_attempt_ms(headers: &HeaderMap) -> Result<Option<u64>, Problem> {
+    parse_time_header(headers, &A3_FIRST_ATTEMPT)
 }
 
 fn parse_time_header(headers: &HeaderMap, name: &HeaderName) -> Result<Option<u64>, Problem> {

@@ -279,6 +279,7 @@ mod tests {
             content,
             level: Level::Quorum,
             deadline: deadline.into(),
+            first_attempt_ms: None,
         }))
     }
 

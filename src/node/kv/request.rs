@@ -41,8 +41,8 @@ pub struct ReadResult {
     pub record: Option<Record>,
     /// Whether the record is a value that has not expired.
     pub live: bool,
-    /// Whether the read relied only on home replicas. If not, and the record's write has failed
-    /// or is still running, the next read may miss it.
+    /// Whether the read relied only on home replicas, and could repair them. If not, and the
+    /// record's write has failed or is still running, the next read may miss it.
     pub strict: bool,
     /// The home replicas of the key.
     pub replicas: Vec<NodeNum>,
@@ -70,6 +70,8 @@ pub struct Put {
     pub content: NewContent,
     pub level: Level,
     pub deadline: Deadline,
+    /// For a retry, the cluster's time when the first attempt that may have been applied was sent.
+    pub first_attempt_ms: Option<u64>,
 }
 
 /// A client's write that goes through the key's register: it has a condition, has an
@@ -158,6 +160,12 @@ pub enum FailureKind {
          try again"
     )]
     Conflict,
+    /// The write is a retry, and a conditional write may build on one of its earlier attempts.
+    #[error(
+        "a conditional write may build on an earlier attempt of this write, and the retry would \
+         undo it; read the key to decide whether to write it again"
+    )]
+    Overtaken,
     #[error("the Idempotency-Key was used for another request on this key")]
     IdempotencyKeyReused,
     /// The update cannot be applied to the current value, which expires at `expires_at_ms`.
@@ -180,6 +188,7 @@ impl FailureKind {
             FailureKind::ConditionFailed
                 | FailureKind::Unfit { .. }
                 | FailureKind::IdempotencyKeyReused
+                | FailureKind::Overtaken
         )
     }
 }

@@ -16,6 +16,7 @@ async fn delete(cluster: &Cluster) {
         content: NewContent::Tombstone,
         level: Level::Quorum,
         deadline: default_deadline(cluster, ACCEPTOR),
+        first_attempt_ms: None,
     };
     cluster.node(ACCEPTOR).write(Write::Plain(delete)).await.unwrap();
 }

@@ -61,11 +61,21 @@ async fn run_command(cluster: &Arc<Cluster>, words: &[&str]) {
     match *words {
         ["put", text, "at", at] => {
             let content = value(text);
-            write(cluster, at, Write::Plain(Put { key, content, level, deadline })).await;
+            write(
+                cluster,
+                at,
+                Write::Plain(Put { key, content, level, deadline, first_attempt_ms: None }),
+            )
+            .await;
         }
         ["delete", "at", at] => {
             let content = NewContent::Tombstone;
-            write(cluster, at, Write::Plain(Put { key, content, level, deadline })).await;
+            write(
+                cluster,
+                at,
+                Write::Plain(Put { key, content, level, deadline, first_attempt_ms: None }),
+            )
+            .await;
         }
         ["put", text, "if", state, "at", at] => {
             let any = |wanted| (state == wanted).then_some(EntityTags::Any);

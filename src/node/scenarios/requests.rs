@@ -57,6 +57,7 @@ pub(super) fn plain_put(cluster: &Cluster, at: NodeNum, level: Level) -> Put {
         content: NewContent::value("v"),
         level,
         deadline: default_deadline(cluster, at),
+        first_attempt_ms: None,
     }
 }
 

@@ -83,6 +83,7 @@ async fn abandoned_write_does_not_undo_a_later_delete() {
                 content: NewContent::Tombstone,
                 level: Level::Quorum,
                 deadline: default_deadline(&cluster, ACCEPTOR),
+                first_attempt_ms: None,
             };
             cluster.node(ACCEPTOR).write(Write::Plain(delete)).await.unwrap();
 

@@ -14,8 +14,10 @@ mod hints;
 mod import;
 #[cfg(test)]
 mod overlap_tests;
+pub mod prior;
 mod read;
 mod replies;
+pub mod retry;
 mod write;
 
 pub use import::{ImportMachine, ImportOptions, ImportState, ImportVerdict};

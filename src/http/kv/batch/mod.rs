@@ -29,7 +29,7 @@ use crate::http::kv::admission::admit;
 use crate::http::kv::recording::RecordedOperation;
 use crate::http::kv::timeout::Scope;
 use crate::http::problem::{Code, Problem};
-use crate::http::request::deadline::client_deadline;
+use crate::http::request::deadline::{client_deadline, first_attempt_ms};
 use crate::http::request::digest::check_digests;
 use crate::http::request::json::JsonFields;
 use crate::http::request::parameter::{LEVEL, TIMEOUT};
@@ -108,6 +108,7 @@ async fn batch(State(api): Api, request: Request) -> Result<Response, Problem> {
     let defaults = OperationDefaults {
         level: params.consistency,
         deadline,
+        first_attempt_ms: first_attempt_ms(&parts.headers)?,
         body_budget: &api.body_budget,
         ttls: &api.default_ttls,
     };

@@ -29,6 +29,8 @@ use crate::http::request::parameter::{
 pub(super) struct OperationDefaults<'a> {
     pub(super) level: Option<Level>,
     pub(super) deadline: Deadline,
+    /// Set if the batch is a retry.
+    pub(super) first_attempt_ms: Option<u64>,
     /// Provides the size limits for values.
     pub(super) body_budget: &'a BodyBudget,
     /// The default TTL for each key prefix.
@@ -207,7 +209,8 @@ fn parse_write(
     let (edit, has_ttl) = edit(&key)?;
     let verb = Verb::Write(WriteKind::from_edit(&edit));
     let request = WriteRequest { key: key.clone(), conditions, method, edit, has_ttl };
-    let write = request.into_write(defaults.ttls, level, defaults.deadline);
+    let write =
+        request.into_write(defaults.ttls, level, defaults.deadline, defaults.first_attempt_ms);
     Ok(ParsedOperation { key, verb, operation: BatchOperation::Write(write) })
 }
 
@@ -376,6 +379,7 @@ mod tests {
             &OperationDefaults {
                 level,
                 deadline: tokio::time::Instant::now().into(),
+                first_attempt_ms: None,
                 body_budget: &bodies,
                 ttls: &PrefixRules::default(),
             },

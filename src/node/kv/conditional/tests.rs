@@ -509,6 +509,7 @@ async fn linearizable_put_supersedes_the_newest_copy_of_a_majority() {
         content: value("b"),
         level: Level::Linearizable,
         deadline: deadline.into(),
+        first_attempt_ms: None,
     };
 
     world.set(3, Mode::Down);

@@ -40,8 +40,8 @@ impl ActiveWrite {
         peers.send(to, call, reply_to);
     }
 
-    /// Passes a reply to the state machine. Replies from an earlier round are ignored, because they
-    /// refer to a different version or topology.
+    /// Passes a reply to the state machine. Replies from an earlier round do not count, because
+    /// they refer to a different version or topology.
     pub(super) fn on_reply(
         &mut self,
         tag: RequestTag,
@@ -78,6 +78,10 @@ impl ActiveWrite {
                         reachability,
                     ),
                 }
+            }
+            RequestTag::Write { .. } => {
+                self.machine.on_reply_of_earlier_round(reply);
+                return SmallVec::new();
             }
             _ => return SmallVec::new(),
         };

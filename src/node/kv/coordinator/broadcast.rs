@@ -75,7 +75,10 @@ impl Broadcast<'_> {
 
         match reply {
             Ok(
-                ReplicaReply::Version { .. } | ReplicaReply::Promised(_) | ReplicaReply::Accepted,
+                ReplicaReply::Version { .. }
+                | ReplicaReply::Record { .. }
+                | ReplicaReply::Promised(_)
+                | ReplicaReply::Accepted,
             ) => {
                 let mut counted_nodes = round.counted_nodes();
                 counted_nodes.push(from);

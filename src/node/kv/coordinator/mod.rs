@@ -21,6 +21,7 @@ mod prior_versions;
 mod probe;
 mod read;
 mod recent_values;
+mod retry;
 mod steps;
 mod write;
 

@@ -1,5 +1,6 @@
 //! The first round of a linearizable write. It reads the key's version from a majority of the home
-//! replicas, so that the write can be given a higher version than any of them has.
+//! replicas, so that the write can be given a higher version than any of them has. A retry begins
+//! with the same round, to look for its earlier attempts.
 //!
 //! Source: Attiya, Bar-Noy, Dolev, "Sharing Memory Robustly in Message-Passing Systems" (JACM
 //! 1995), in its multi-writer variant.
@@ -7,23 +8,13 @@
 use std::sync::Arc;
 
 use a3_ports::{ReadPart, ReplicaReply, ReplicaRequest};
-use a3_protocol::quorum::{QuorumState, Replies, Reply};
+use a3_protocol::quorum::QuorumState;
+use a3_protocol::quorum::prior::{PriorReadMachine, PriorVersions};
 use a3_protocol::topology::ring::Ring;
-use a3_types::{Floor, RecordSummary, Topology, Version};
+use a3_types::{NewContent, Topology};
 
-use super::Coordinator;
+use super::{Coordinator, RequestEvent};
 use crate::kv::request::{Failure, FailureKind, Put};
-
-/// The state of a key before a write.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct PriorVersions {
-    /// The greatest version that any replica has stored or purged.
-    pub(super) newest_version: Version,
-    /// Whether a replica had a live value.
-    pub(super) has_live_value: bool,
-}
-
-type PriorVersion = (Option<RecordSummary>, Floor);
 
 enum PriorReadOutcome {
     Found(PriorVersions),
@@ -36,7 +27,7 @@ impl Coordinator {
     /// read starts over, so the ring that was finally used is returned as well.
     ///
     /// # Errors
-    /// Fails if fewer than a majority of some write set replied. Nothing was written.
+    /// Fails if too few replicas of some write set replied. Nothing was written.
     pub(super) async fn read_prior_versions(
         &self,
         mut ring: Arc<Ring>,
@@ -70,48 +61,49 @@ impl Coordinator {
         put: &Put,
     ) -> Result<PriorReadOutcome, Failure> {
         let placement = ring.placement(ring.token(&put.key).slot());
-        let mut replies = Replies::<PriorVersion>::new(Arc::clone(placement));
-        let to = replies.start(&self.reachability());
+        let mut machine = PriorReadMachine::new(Arc::clone(placement), put.level);
+        let to = machine.start(&self.reachability());
         let request =
-            ReplicaRequest::Read { key: put.key.clone(), part: ReadPart::Version, hints: false };
+            ReplicaRequest::Read { key: put.key.clone(), part: part_to_read(put), hints: false };
         self.trace_majority_round("read", placement, &to);
         let mut round = self.broadcast(&to, ring.epoch(), &request, put.deadline);
 
-        let failure = |replies: &Replies<PriorVersion>, kind| {
-            let (acked, failed) = replies.received_and_failed();
+        let failure = |machine: &PriorReadMachine, kind| {
+            let (acked, failed) = machine.received_and_failed();
             Failure::with_replies(kind, put.level, placement, acked, failed).not_applied()
         };
         loop {
-            match replies.state() {
-                QuorumState::Met => return Ok(PriorReadOutcome::Found(merge_replies(&replies))),
-                QuorumState::Failed => return Err(failure(&replies, FailureKind::Unavailable)),
+            match machine.state() {
+                QuorumState::Met => return Ok(PriorReadOutcome::Found(machine.versions())),
+                QuorumState::Failed => return Err(failure(&machine, FailureKind::Unavailable)),
                 QuorumState::Waiting => {}
             }
 
-            let Some((from, result)) = round.next_reply().await else {
-                return Err(failure(&replies, FailureKind::TimedOut));
-            };
-            round.trace_quorum_vote(from, &result, placement);
-            let reply = match result {
-                Ok(ReplicaReply::WrongEpoch { topology }) => {
-                    return Ok(PriorReadOutcome::NewerTopology(topology));
+            match round.next_event().await {
+                RequestEvent::Reply(tag, result) => {
+                    round.trace_quorum_vote(tag.replying_node(), &result, placement);
+                    if let Ok(ReplicaReply::WrongEpoch { topology }) = result {
+                        return Ok(PriorReadOutcome::NewerTopology(topology));
+                    }
+                    let now = self.parts.clock.median_time().earlier;
+                    machine.on_reply(tag.replying_node(), &result, now);
                 }
-                Ok(ReplicaReply::Version { seen, floor }) => Reply::Given((seen, floor)),
-                other => Reply::from_failure(&other),
-            };
-            replies.on_reply(from, reply);
+                RequestEvent::NodesTimedOut(timed_out) => machine.on_replica_timeout(&timed_out),
+                RequestEvent::DeadlinePassed => {
+                    return Err(failure(&machine, FailureKind::TimedOut));
+                }
+            }
         }
     }
 }
 
-fn merge_replies(replies: &Replies<PriorVersion>) -> PriorVersions {
-    let mut prior = PriorVersions::default();
-    for (_, (summary, floor)) in replies.received() {
-        prior.newest_version = prior.newest_version.max(floor.version);
-        if let Some(summary) = summary {
-            prior.newest_version = prior.newest_version.max(summary.version);
-            prior.has_live_value |= summary.live;
+/// A retry recognizes its attempts by their checksum. That covers the expiry time, which only the
+/// whole record reveals.
+fn part_to_read(put: &Put) -> ReadPart {
+    match put.content {
+        NewContent::Value { ttl: Some(_), .. } if put.first_attempt_ms.is_some() => {
+            ReadPart::Record
         }
+        _ => ReadPart::Version,
     }
-    prior
 }

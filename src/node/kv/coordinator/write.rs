@@ -11,6 +11,7 @@
 use std::sync::Arc;
 
 use a3_ports::{CallKind, PeerError, ReplicaReply};
+use a3_protocol::quorum::prior::PriorVersions;
 use a3_protocol::quorum::{WriteMachine, WriteState, WriteToSend};
 use a3_protocol::topology::ring::Ring;
 use a3_types::limits::{SMALL_VALUE_BYTES_MAX, transfer_time};
@@ -21,7 +22,6 @@ use tokio::time::Instant;
 use super::active_write::ActiveWrite;
 use super::in_flight::{RequestEvent, RequestsInFlight};
 use super::metrics::ClientOperation;
-use super::prior_versions::PriorVersions;
 use super::{Coordinator, steps};
 use crate::kv::request::{Failure, FailureKind, NewContent, Outcome, Put, Receipt};
 use crate::shared::deadline::Deadline;
@@ -59,12 +59,16 @@ impl Coordinator {
         let mut ring = self.parts.ring_for(put.level).map_err(Failure::not_applied)?;
 
         // 1. Choose a version. The newest timestamp wins, so the clock must be plausible. A
-        //    linearizable write also asks a majority for the version that it has to exceed.
+        //    linearizable write also asks a majority for the version that it has to exceed, and a
+        //    retry keeps the version of an attempt that it finds there.
         self.check_clock(&ring, &put.key, put.level, deadline).await?;
         let mut prior = PriorVersions::default();
-        if put.level == Level::Linearizable {
-            // Boxed to keep the future small for writes at other levels.
+        if put.level == Level::Linearizable || put.is_guarded_retry() {
+            // Boxed to keep the future small for other writes.
             (ring, prior) = Box::pin(self.read_prior_versions(ring, &put)).await?;
+        }
+        if let Some(attempt) = self.find_earlier_attempt(&ring, &put, &prior)? {
+            return Box::pin(self.complete_attempt(ring, put, attempt)).await;
         }
         let version = self
             .parts
@@ -116,6 +120,31 @@ impl Coordinator {
             _ => None,
         };
         result
+    }
+
+    /// Sends the record of an earlier attempt again, until it reaches the retry's level.
+    async fn complete_attempt(
+        &self,
+        ring: Arc<Ring>,
+        put: Put,
+        record: Record,
+    ) -> Result<Receipt, Failure> {
+        let placement = Arc::clone(ring.placement(ring.token(&put.key).slot()));
+        let mut write = self.late_replies.track(ActiveWrite {
+            machine: WriteMachine::resumed(placement, put.level, &record),
+            record,
+            key: put.key,
+            kind: CallKind::Client,
+            epoch: ring.epoch(),
+            deadline: put.deadline,
+            inbox: ReplyInbox::for_current_request(),
+            round: 0,
+            trace: trace::current_trace(),
+        });
+
+        let requests = write.machine.start(&self.reachability());
+        let end = self.drive_write(&mut write, requests).await;
+        self.finish_write(&mut write, ring, end).await
     }
 
     /// Drives a write until it reaches its consistency level or fails.
@@ -234,7 +263,10 @@ impl Coordinator {
             }
 
             let requests = match in_flight.next_event(&write.inbox, write.deadline, health).await {
-                RequestEvent::Reply(_, Ok(ReplicaReply::WrongEpoch { topology })) => {
+                // Other replicas of an earlier round may report the topology that we now use.
+                RequestEvent::Reply(_, Ok(ReplicaReply::WrongEpoch { topology }))
+                    if topology.epoch > write.epoch =>
+                {
                     return WriteOutcome::NewerTopology(topology);
                 }
                 RequestEvent::Reply(tag, reply) => {

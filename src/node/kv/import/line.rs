@@ -118,7 +118,7 @@ impl Node {
             LineWrite::NewVersion { content, earlier_attempt, has_expired } => {
                 let key = line.key.clone();
                 let content = content.clone();
-                let put = Put { key, content, level, deadline };
+                let put = Put { key, content, level, deadline, first_attempt_ms: None };
                 match self.coordinator.import_new(put, earlier_attempt).await? {
                     ImportOutcome::Done(_) if *has_expired => return Ok(LineResult::Expired),
                     outcome => outcome,

@@ -1,9 +1,9 @@
-//! The rounds that a default write does not need: those of a linearizable write, of read repair,
-//! and of a write during which the topology changes.
+//! The rounds that a default write does not need: those of a linearizable write, of a retry, of read
+//! repair, and of a write during which the topology changes.
 
 use std::sync::Arc;
 
-use a3_types::{Level, NodeNum, Record, Version};
+use a3_types::{Level, NodeNum, Record, ReplicaReply, ReplicaResult, Version};
 use smallvec::SmallVec;
 
 use super::{ACKED, WriteMachine, WriteRound, WriteToSend};
@@ -20,6 +20,16 @@ impl WriteMachine {
             had_live_value: live_before,
             ..Self::plain(placement, Level::Linearizable, version)
         }
+    }
+
+    /// Creates a write that completes the attempt that a [retry](crate::quorum::retry) has found.
+    /// What that attempt has replaced is unknown, so the key does not count as new.
+    pub fn resumed(placement: Arc<Placement>, level: Level, attempt: &Record) -> Self {
+        let machine = match level {
+            Level::Linearizable => Self::linearizable(placement, attempt.version, true),
+            level => Self::plain(placement, level, attempt.version),
+        };
+        Self { maybe_stored: true, had_live_value: true, ..machine }
     }
 
     /// Creates a write that copies an existing record to the home replicas not listed in `have`.
@@ -50,5 +60,13 @@ impl WriteMachine {
     ) -> SmallVec<[WriteToSend; 4]> {
         self.home_replies.placement = to;
         self.restart_round(reachability)
+    }
+
+    /// Notes the record that a late reply says the write has replaced. In the current round, that
+    /// replica can report only the write itself, so the key would seem to be new.
+    pub fn on_reply_of_earlier_round(&mut self, reply: &ReplicaResult) {
+        if let Ok(ReplicaReply::Stored { replaced }) = reply {
+            self.note_replaced_record(replaced.as_ref());
+        }
     }
 }

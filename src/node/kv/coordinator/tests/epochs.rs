@@ -64,6 +64,31 @@ async fn write_starts_over_in_a_newer_topology() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn write_starts_over_only_once_if_several_replicas_report_the_same_topology() {
+    let w = world(3, 2);
+    let key = w.key(2);
+    w.put(&key, "old", Level::All).await.unwrap();
+    let (w, replicas) = w.with_newer_topology(|_, _| Some(topology(2, 3, 2)));
+
+    let receipt = w.put(&key, "new", Level::Quorum).await.unwrap();
+
+    assert!(!receipt.created);
+    assert_eq!(replicas.writes.lock().len(), 4);
+}
+
+#[tokio::test(start_paused = true)]
+async fn overwrite_is_recognized_by_a_late_reply_from_the_earlier_topology() {
+    let w = world(3, 2);
+    let key = w.key(2);
+    w.store_value(3, &key, Version::plain(Hlc(1), WriterId(1)), "old");
+    let (w, _) = w.with_newer_topology(|to, _| (to == TWO).then(|| topology(2, 3, 2)));
+
+    let receipt = w.put(&key, "new", Level::Quorum).await.unwrap();
+
+    assert!(!receipt.created);
+}
+
+#[tokio::test(start_paused = true)]
 async fn read_restarts_if_its_repair_finds_a_newer_topology() {
     let w = world(3, 2);
     let key = w.key(2);

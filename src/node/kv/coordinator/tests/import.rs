@@ -80,7 +80,13 @@ async fn older_import_does_not_restore_a_deleted_key() {
     world
         .coordinator
         .put(
-            Put { key: key.clone(), content, level: Level::Quorum, deadline: deadline.into() },
+            Put {
+                key: key.clone(),
+                content,
+                level: Level::Quorum,
+                deadline: deadline.into(),
+                first_attempt_ms: None,
+            },
             &mut None,
         )
         .await
@@ -413,6 +419,7 @@ async fn all_attempts_of_a_new_write_have_one_version() {
             content: NewContent::value("line"),
             level: Level::Quorum,
             deadline: deadline.into(),
+            first_attempt_ms: None,
         }
     };
     let set_others = |mode: Mode| {

@@ -2,7 +2,9 @@
 
 mod clocks;
 mod epochs;
+mod full_disks;
 mod import;
+mod retries;
 mod traces;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,7 +14,9 @@ use a3_ports::testing::ModelStore;
 use a3_ports::{PeerError, ReplicaReply, Spawn};
 use a3_protocol::topology::ring::Ring;
 use a3_types::limits::SMALL_VALUE_BYTES_MAX;
-use a3_types::{Content, Hlc, Key, Level, Record, ReplyError, Topology, Version, WriterId};
+use a3_types::{
+    Content, Hlc, Key, Level, Record, Refusal, ReplyError, Topology, Version, WriterId,
+};
 use bytes::Bytes;
 use futures_util::FutureExt;
 use parking_lot::Mutex;
@@ -36,6 +40,8 @@ enum Mode {
     Silent,
     /// Fails every request with this error.
     Broken(PeerError),
+    /// Refuses writes and hints, and serves reads.
+    Refusing(Refusal),
 }
 
 /// Fake replicas with a disk each, and how each of them treats requests.
@@ -98,7 +104,10 @@ impl Wiring for Net {
         }
 
         match mode {
-            Mode::Up => self.execute(to, call, reply_to),
+            Mode::Refusing(refusal) if !matches!(call.request, ReplicaRequest::Read { .. }) => {
+                reply_to.send(Ok(ReplicaReply::Refused(refusal)));
+            }
+            Mode::Up | Mode::Refusing(_) => self.execute(to, call, reply_to),
             Mode::Down => reply_to.send(Err(PeerError::Unreachable)),
             Mode::Silent => self.held.lock().push((to, call, reply_to)),
             Mode::Broken(error) => reply_to.send(Err(error)),
@@ -170,7 +179,16 @@ impl World {
         let content = NewContent::value(value);
         let deadline = Instant::now() + Duration::from_secs(1);
         self.coordinator
-            .put(Put { key: key.clone(), content, level, deadline: deadline.into() }, &mut None)
+            .put(
+                Put {
+                    key: key.clone(),
+                    content,
+                    level,
+                    deadline: deadline.into(),
+                    first_attempt_ms: None,
+                },
+                &mut None,
+            )
             .await
     }
 
@@ -348,7 +366,13 @@ async fn quorum_read_stores_an_expiry_and_read_at_one_does_not() {
     let content =
         NewContent::Value { bytes: "v".into(), content_type: None, ttl: Ttl::from_ms(1_000) };
     let deadline = Instant::now() + Duration::from_secs(1);
-    let put = Put { key: key.clone(), content, level: Level::Quorum, deadline: deadline.into() };
+    let put = Put {
+        key: key.clone(),
+        content,
+        level: Level::Quorum,
+        deadline: deadline.into(),
+        first_attempt_ms: None,
+    };
     let version = w.coordinator.put(put, &mut None).await.unwrap().version;
 
     let read = async |level| {
@@ -469,6 +493,7 @@ async fn write_times_out_if_the_clock_reservation_stalls() {
         content: NewContent::Tombstone,
         level: Level::Quorum,
         deadline: deadline.into(),
+        first_attempt_ms: None,
     };
     let failure = tokio::time::timeout(Duration::from_secs(2), coordinator.put(put, &mut None))
         .await
@@ -557,7 +582,13 @@ async fn write_adopts_a_newer_topology_and_is_sent_again() {
 
     let content = NewContent::value("v");
     let deadline = Instant::now() + Duration::from_secs(1);
-    let put = Put { key: key.clone(), content, level: Level::Quorum, deadline: deadline.into() };
+    let put = Put {
+        key: key.clone(),
+        content,
+        level: Level::Quorum,
+        deadline: deadline.into(),
+        first_attempt_ms: None,
+    };
     let receipt = coordinator.put(put, &mut None).await.unwrap();
 
     assert_eq!(receipt.acked.len(), 2);
