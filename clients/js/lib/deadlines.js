@@ -46,6 +46,20 @@ class ClusterClock {
       "A3-Deadline": String(Math.floor(1000 * (time + seconds))),
     };
   }
+
+  /**
+   * Returns the header that lets a node recognize the attempts since that time, if any.
+   * @param {number | undefined} firstAttemptAt
+   * @returns {Record<string, string>}
+   */
+  retryHeaders(firstAttemptAt) {
+    if (firstAttemptAt === undefined) return {};
+
+    // Nodes accept attempts from a clock that is ahead by up to the margin.
+    const margin = this.isLearned ? 0 : DEADLINE_MARGIN;
+    const sentAt = Math.max(firstAttemptAt + this.#offset - margin, 0);
+    return { "A3-First-Attempt": String(Math.floor(1000 * sentAt)) };
+  }
 }
 
 module.exports = { ClusterClock, DEADLINE_MARGIN };

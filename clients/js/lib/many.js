@@ -131,6 +131,7 @@ async function batch(transport, operations, sendOptions, listener) {
   try {
     while (pending.length) {
       fill();
+      const sentAt = now();
       await transport.request(request, { ...sendOptions, onRetry });
 
       const unfinished = [];
@@ -146,6 +147,10 @@ async function batch(transport, operations, sendOptions, listener) {
         }
       }
       pending.unshift(...unfinished);
+
+      // Operations that have had an attempt come first, and all fit into one batch.
+      const isRetry = pending.slice(0, KEYS_MAX).some((index) => uncertain.has(index));
+      request.firstAttemptAt = isRetry ? (request.firstAttemptAt ?? sentAt) : undefined;
       batchSizeMax = Math.min(2 * batchSizeMax, KEYS_MAX);
     }
   } catch (error) {

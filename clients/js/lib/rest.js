@@ -24,6 +24,8 @@ const { fromBase64, randomId, toBase64, toBytes, toText } = require("./platform.
  * @property {Record<string, string>} [headers]
  * @property {string | Uint8Array} [body]
  * @property {string[]} [writtenKeys] Set only for writes.
+ * @property {number} [firstAttemptAt] When the first attempt was sent that may have written any of
+ *   the keys.
  * @property {string} [blindMethod] The method, if its effect does not depend on earlier writes.
  * @property {string} [route] Requests with the same route have the same home replica.
  * @property {(response: Response) => void} [inspect] Throws if a 200 response actually reports a

@@ -337,8 +337,10 @@ class Transport {
           const startedAt = now();
           const limit = attempts.limit(startedAt);
           const { node, isClockCorrected } = attempts;
-          const deadlineHeaders =
-            writtenKeys && link.clock.deadlineHeaders(limit, isClockCorrected);
+          const deadlineHeaders = writtenKeys && {
+            ...link.clock.deadlineHeaders(limit, isClockCorrected),
+            ...link.clock.retryHeaders(request.firstAttemptAt),
+          };
           const testClusters = writtenKeys && this.#testFollower && writableClusters();
           let isReceiving = false;
           const onHeaders = () => (isReceiving = true);
@@ -361,6 +363,7 @@ class Transport {
           const elapsed = now() - startedAt;
           if (elapsed > limit / 2) explainSlowUpload(error, request);
           error.mayBeApplied &&= Boolean(writtenKeys);
+          if (error.mayBeApplied) request.firstAttemptAt ??= startedAt;
           if (mayArriveLate(error)) abandonedUntil = startedAt + limit;
 
           link.identity.onFailure(node);

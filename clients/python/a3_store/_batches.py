@@ -5,6 +5,8 @@ import collections
 import itertools
 from collections.abc import Iterable, Iterator
 
+from ._clock import monotonic
+from ._deadlines import FIRST_ATTEMPT_HEADER
 from ._errors import StoreError
 from ._io import Signal
 from ._requests import Consistency, Request, json_bytes, key_bytes, new_id, target
@@ -51,12 +53,14 @@ async def run(
     pending = collections.deque(operations)
     results = {}
     batch: list[Json] = []
+    attempted_keys: set[str] = set()
     limit = OPERATIONS_MAX
 
     def fill() -> None:
         batch[:] = _take_until_full(operations[key] for key in itertools.islice(pending, limit))
         request.body = json_bytes({"ops": batch})
         request.keys = list(itertools.islice(pending, len(batch))) if is_write else ()
+        attempted_keys.update(request.keys)
 
     def shrink(_error: StoreError) -> None:
         """Retries with a smaller batch, in case the values are large or the network is slow."""
@@ -65,7 +69,13 @@ async def run(
         fill()
 
     while pending:
+        # Keys that have had an attempt come first. Without them, the batch is not a retry.
+        if pending[0] not in attempted_keys:
+            request.first_attempt_at = None
+            request.headers.pop(FIRST_ATTEMPT_HEADER, None)
+
         fill()
+        sent_at = monotonic()
         outcomes = await transport.request(
             request, _decode, stop=stop, timeout=timeout, on_slow=shrink
         )
@@ -75,6 +85,8 @@ async def run(
         for key, result in zip(sent_keys, outcomes, strict=True):
             if isinstance(result, StoreError):
                 pending.appendleft(key)
+                if result.may_be_applied:
+                    request.first_attempt_at = request.first_attempt_at or sent_at
                 if result.is_transient:
                     failure = result
             else:

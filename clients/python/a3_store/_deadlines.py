@@ -12,6 +12,7 @@ from ._responses import Response
 
 # Seconds allowed for differences between clocks, and for a write to reach its replicas.
 DEADLINE_MARGIN = 0.25
+FIRST_ATTEMPT_HEADER = "A3-First-Attempt"
 
 
 class ClusterClock:
@@ -22,10 +23,12 @@ class ClusterClock:
 
     def __init__(self) -> None:
         self._offset = max(time.time(), 0) - monotonic()
+        self._is_learned = False
 
     def learn(self, response: Response) -> None:
         if (text := response.headers.get("A3-Time", "")).isdecimal():
             self._offset = int(text) / 1000 - monotonic()
+            self._is_learned = True
 
     def deadline_headers(self, seconds: float, is_corrected: bool) -> dict[str, str]:
         """Returns the headers that tell a node when an attempt is valid.
@@ -39,3 +42,13 @@ class ClusterClock:
             "A3-Not-Before": f"{1000 * not_before:.0f}",
             "A3-Deadline": f"{1000 * (now + seconds):.0f}",
         }
+
+    def retry_headers(self, first_attempt_at: float | None) -> dict[str, str]:
+        """Returns the header that lets a node recognize the attempts since that time, if any."""
+        if first_attempt_at is None:
+            return {}
+
+        # Nodes accept attempts from a clock that is ahead by up to the margin.
+        margin = 0 if self._is_learned else DEADLINE_MARGIN
+        sent_at = max(first_attempt_at + self._offset - margin, 0)
+        return {FIRST_ATTEMPT_HEADER: str(int(1000 * sent_at))}

@@ -58,6 +58,8 @@ class Request:
     is_renewal: bool = False
     """Whether this renews a lock, in which case it is retried until the lock expires."""
     may_be_applied: bool = False
+    first_attempt_at: float | None = None
+    """When the first attempt was sent that may have written any of the keys."""
     answered_by: int | None = None
     keys: Sequence[str] = ()
     """The keys that it writes."""

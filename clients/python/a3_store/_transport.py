@@ -137,7 +137,9 @@ class Transport:
                 except StoreError as error:
                     elapsed = monotonic() - started_at
                     was_slow = elapsed > limit / 2
-                    request.may_be_applied |= request.is_write and error.may_be_applied
+                    if request.is_write and error.may_be_applied:
+                        request.may_be_applied = True
+                        request.first_attempt_at = request.first_attempt_at or started_at
                     if isinstance(error, self.final_errors) or routes is not self.routes:
                         raise
                     delay = attempts.on_failure(error, elapsed)
@@ -189,6 +191,7 @@ class Transport:
             request.headers = request.headers | routes.clock.deadline_headers(
                 limit, attempts.is_clock_corrected
             )
+            request.headers |= routes.clock.retry_headers(request.first_attempt_at)
 
         deadline = monotonic() + limit
         may_arrive_late = True  # Stays true if the call is canceled.
