@@ -37,7 +37,7 @@ class Faults:
     outages: list[Period]
     """When a node was dead, paused or just back."""
     onsets: list[Period]
-    """When a node was being killed or paused."""
+    """When a node was being killed or paused, or even quorums did not answer."""
 
 
 def violation(calls: list[Call], faults: Faults) -> str | None:

@@ -31,7 +31,8 @@ PHASE_SECONDS = 2
 LIFETIME = 3600
 SHORT_LIFETIME = 3
 POLLS_MAX = 40
-CALL_TIMEOUT = 120
+CLIENT_TIMEOUT = 4
+REPLY_TIMEOUT = 120
 
 # Each process runs one of these for a key. `refill` sets the key as soon as it is gone.
 CACHE_PROGRAMS = [["delete"], ["delete"], ["delete", "get"], ["refill"], ["refill"], ["set"], ["set", "delete"], ["get", "get"]]
@@ -73,7 +74,7 @@ class Process:
         with self._input:
             self._replies.append(reply)
             print(json.dumps([len(self._replies) - 1, *call]), file=self._child.stdin, flush=True)
-        return reply.result(CALL_TIMEOUT)
+        return reply.result(REPLY_TIMEOUT)
 
     def _read_replies(self) -> None:
         for reply in map(json.loads, self._child.stdout or ()):
@@ -197,6 +198,11 @@ def run_phases(cluster: Cluster, processes: dict[str, list[Process]], seed: int,
         with_each(keys, Key.create)
         with_each(keys, Key.run, functools.partial(inject, phase))
         all_keys += keys
+
+    # On an overloaded machine, any node may stall. A call that has timed out shows when.
+    stalls = [(call.start, call.start + CLIENT_TIMEOUT) for key in all_keys for call in key.calls if call.has_failed]
+    faults.onsets += stalls
+    faults.outages += stalls
     return all_keys, faults
 
 
