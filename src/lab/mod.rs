@@ -55,7 +55,7 @@ use welcome::{DevWorkspace, welcome_text};
 
 const TWO_COPIES_WARNING: &str = "\
     With 2 copies, locks, counters and conditional writes fail if a node is down.\n\
-    For an application that uses them, start a new cluster with: a3 dev --rf 3\n";
+    To add a third copy and keep the data, run: a3 replication-factor 3\n";
 const DEFAULT_NODE_COUNT: u16 = 3;
 const DEFAULT_RF: u8 = 2;
 /// The default replication factor with `--load`, `--chaos` or `-- COMMAND`. Two replicas are too
