@@ -107,8 +107,7 @@ struct HealthBody {
     slots_unavailable: usize,
     /// The number of slots without a reachable home replica. All others can be read and listed with
     /// `consistency=one`.
-    #[serde(default, skip_serializing_if = "Option::is_none")] #[schema(nullable = false)]
-    slots_without_replicas: Option<usize>,
+    slots_without_replicas: usize,
     slots_total: usize,
     members_down: Vec<NodeName>,
     /// The members that are reachable but serve no requests, for example during a rebuild. `status`

@@ -213,13 +213,11 @@ fn availability_lines(health: &HealthBody) -> Vec<String> {
 fn describe_level_one(health: &HealthBody) -> String {
     let total = health.slots_total;
     match health.slots_without_replicas {
-        Some(0) => "all keys can be read, written and listed; reads may be stale".to_owned(),
-        Some(slots) => format!(
+        0 => "all keys can be read, written and listed; reads may be stale".to_owned(),
+        slots => format!(
             "all keys can be written, and {} of {total} slots can be read; reads may be stale",
             total.saturating_sub(slots)
         ),
-        // Nodes of release 0.12.0 do not report this number.
-        None => "keys with a remaining copy can be read; reads may be stale".to_owned(),
     }
 }
 
@@ -320,7 +318,7 @@ mod tests {
     fn summary_says_what_works_at_one() {
         let text = |slots| {
             let outage = health("unavailable", 179, 77, &[4, 5]);
-            summary(&HealthBody { slots_without_replicas: Some(slots), ..outage }, &[], false)
+            summary(&HealthBody { slots_without_replicas: slots, ..outage }, &[], false)
         };
 
         assert!(text(0).contains("fails: reads and writes in 77 of 256 slots at quorum"));

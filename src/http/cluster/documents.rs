@@ -89,7 +89,7 @@ impl From<HealthView> for HealthBody {
             slots_full: view.slots_full,
             slots_at_quorum: view.slots_at_quorum,
             slots_unavailable: view.slots_unavailable,
-            slots_without_replicas: Some(view.slots_without_replicas),
+            slots_without_replicas: view.slots_without_replicas,
             slots_total: view.slots_total,
             members_down: node_names(&view.members_down),
             members_not_ready: node_names(&view.members_not_ready),

@@ -234,8 +234,6 @@ impl Differences {
 struct ListingPage {
     items: VecDeque<ComparedRecord>,
     next: Option<String>,
-    strict: bool,
-    covered: Option<bool>,
 }
 
 /// A merge join between the backup's records, which the caller feeds in, and the cluster's keys.
@@ -353,17 +351,9 @@ impl<'a> Comparison<'a> {
         };
         let path =
             format!("/kv?values=true&timeout=10s&limit={LISTING_ITEMS_MAX}&prefix={prefix}{start}");
-        let page: ListingPage = fetch(self.client, self.host, &path)
+        fetch(self.client, self.host, &path)
             .await
-            .map_err(|error| error.with_quorum_required("comparing the keys"))?;
-
-        // A node up to release 0.12.0 may list too few replicas, and thus values that were deleted.
-        if !page.covered.unwrap_or(page.strict) {
-            let reason = "too many replicas are down to compare the keys; start the members that \
-                 a3 status shows as down";
-            return Err(CliError::Unavailable(reason.into()));
-        }
-        Ok(page)
+            .map_err(|error| error.with_quorum_required("comparing the keys"))
     }
 }
 
