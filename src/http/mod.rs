@@ -47,6 +47,7 @@ use tower_http::cors::{AllowHeaders, AllowMethods, AllowOrigin, CorsLayer, Expos
 use utoipa_axum::router::OpenApiRouter;
 
 pub(crate) use dev_clients::{DEV_LOG_TARGET, DEV_USER_AGENT};
+pub(crate) use export_import::{CSV_HEADER, write_line_as_csv_row};
 pub use openapi::openapi_json;
 pub(crate) use options::TFSTATE_BYTES_MAX;
 pub use options::{DevPanel, DevPanelError, Options};

@@ -292,7 +292,7 @@ pub enum ExportLineBody<'a> {
 }
 
 /// An exported record.
-#[derive(Debug, Serialize, ToSchema)]
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
 #[schema(as = ExportedRecord)]
 pub struct RecordLine<'a> {
     /// The key as text. Invalid UTF-8 is replaced with U+FFFD.

@@ -1,9 +1,10 @@
 //! `a3 export` and `a3 import`: their requests, files and exit codes.
 
-use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::{TcpListener, TcpStream};
 use std::sync::mpsc::{Receiver, channel};
 
+use super::fake::{read_chunks, response};
 use super::{a3, code_and_output, run};
 
 /// The request line, the `Content-Type` and the body of a request.
@@ -40,18 +41,8 @@ fn serve(stream: &TcpStream, answer: &[u8], reads_body: bool) -> std::io::Result
         .unwrap_or_default()
         .to_owned();
 
-    let mut body = Vec::new();
-    while reads_body && head.contains("transfer-encoding: chunked") {
-        let mut size = String::new();
-        reader.read_line(&mut size)?;
-        let size = usize::from_str_radix(size.trim(), 16).unwrap();
-        let mut chunk = vec![0; size + 2];
-        reader.read_exact(&mut chunk)?;
-        body.extend_from_slice(&chunk[..size]);
-        if size == 0 {
-            break;
-        }
-    }
+    let has_body = reads_body && head.contains("transfer-encoding: chunked");
+    let body = if has_body { read_chunks(&mut reader)? } else { Vec::new() };
 
     let mut writer = stream;
     writer.write_all(answer)?;
@@ -60,15 +51,13 @@ fn serve(stream: &TcpStream, answer: &[u8], reads_body: bool) -> std::io::Result
 
 /// Returns a chunked response, which lacks its final chunk unless `complete` is set.
 fn lines(body: &str, complete: bool) -> Vec<u8> {
-    let head = "HTTP/1.1 200 X\r\nContent-Type: application/x-ndjson\r\nTransfer-Encoding: chunked\r\nConnection: close";
+    let head = "HTTP/1.1 200 X\r\nX-Request-Id: id\r\nContent-Type: application/x-ndjson\r\nTransfer-Encoding: chunked\r\nConnection: close";
     let end = if complete { "0\r\n\r\n" } else { "" };
     format!("{head}\r\n\r\n{:x}\r\n{body}\r\n{end}", body.len()).into_bytes()
 }
 
 fn answer(status: u16, body: &str) -> Vec<u8> {
-    let length = body.len();
-    format!("HTTP/1.1 {status} X\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n{body}")
-        .into_bytes()
+    response(status, "", body.as_bytes())
 }
 
 const END: &str = "{\"end\":{\"keys\":1,\"damaged\":0,\"strict\":true}}\n";
@@ -127,10 +116,6 @@ fn export_reports_as_json_where_it_does_not_write_records() {
     let to_stdout = run(&["export", "-o", "json", "--host", &host]);
     assert_eq!(to_stdout, (0, body, String::new()), "stdout has the records alone");
 
-    let (host, _requests) = start_server(lines("key,value\r\na,1\r\n", true), true);
-    let (code, stdout, _) = run(&["export", &path("all.csv"), "-o", "json", "--host", &host]);
-    assert_eq!((code, json(&stdout)), (0, serde_json::json!({"bytes": 16})));
-
     let (host, _requests) = start_server(lines(RECORD, true), true);
     let (code, stdout, stderr) = run(&["export", &path("cut"), "-o", "json", "--host", &host]);
     assert_eq!((code, stdout.as_str()), (1, ""));
@@ -138,23 +123,52 @@ fn export_reports_as_json_where_it_does_not_write_records() {
     assert!(message.contains("its last line is missing"), "{stderr}");
 }
 
+const VERSIONED_RECORD: &str = "{\"key\":\"a\",\"version\":\"018f3c5a1b2c0000-1-0\",\
+    \"written\":\"018f3c5a1b2c0000\",\"value\":\"1,2\"}\n";
+
 #[test]
-fn csv_export_is_complete_only_if_the_response_is() {
+fn csv_export_has_a_row_for_each_record() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("rows.csv");
-    let file = file.to_str().unwrap();
-    let (host, _requests) = start_server(lines("key,value\r\na,1\r\n", false), true);
-    assert_eq!(run(&["export", file, "--host", &host]).0, 1);
-    assert!(!std::path::Path::new(file).exists());
+    let (host, _requests) = start_server(lines(&format!("{VERSIONED_RECORD}{END}"), true), true);
 
-    let (host, requests) = start_server(lines("key,value\r\na,1\r\n", true), true);
-    assert_eq!(run(&["export", file, "--host", &host]), (0, String::new(), String::new()));
-    assert_eq!(
-        requests.recv().unwrap().0,
-        "GET /export?format=csv&prefix= HTTP/1.1",
-        "the file extension sets the format"
-    );
-    assert_eq!(std::fs::read_to_string(file).unwrap(), "key,value\r\na,1\r\n");
+    let (code, stdout, stderr) =
+        run(&["export", file.to_str().unwrap(), "-o", "json", "--host", &host]);
+
+    assert_eq!(code, 0, "{stderr}");
+    let text = std::fs::read_to_string(file).unwrap();
+    let rows: Vec<&str> = text.lines().collect();
+    assert_eq!(rows.len(), 2, "{text}");
+    assert!(rows[0].starts_with("key,key_base64,"), "{text}");
+    assert!(rows[1].starts_with("a,,018f3c5a1b2c0000-1-0,018f3c5a1b2c0000,\"1,2\","), "{text}");
+    let report: serde_json::Value = serde_json::from_str(&stdout).unwrap();
+    assert_eq!(report["bytes"], text.len());
+}
+
+#[test]
+fn csv_export_leaves_the_previous_file_without_proof_of_its_end() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("rows.csv");
+    std::fs::write(&file, "previous").unwrap();
+    let damaged = "{\"key\":\"b\",\"damaged\":true}\n{\"end\":{\"keys\":1,\"damaged\":1}}\n";
+
+    // Each response ends normally, as it does behind a proxy that has lost its node.
+    for (rest, reason) in [
+        ("", "its last line is missing"),
+        ("{\"key\":\"b\",\"ver", "its last line is missing"),
+        ("{\"error\":{\"title\":\"Gone\",\"detail\":\"n2\"}}\n", "Gone: n2"),
+        (&format!("{RECORD}{END}"), "not a valid record"),
+        (damaged, "1 key could not be exported"),
+    ] {
+        let (host, _requests) =
+            start_server(lines(&format!("{VERSIONED_RECORD}{rest}"), true), true);
+
+        let (code, _, stderr) = run(&["export", file.to_str().unwrap(), "--host", &host]);
+
+        assert_eq!(code, 1, "{rest}: {stderr}");
+        assert!(stderr.contains(reason), "{stderr}");
+        assert_eq!(std::fs::read_to_string(&file).unwrap(), "previous");
+    }
 }
 
 #[test]

@@ -24,6 +24,11 @@ impl Request {
         while !head.ends_with("\r\n\r\n") && reader.read_line(&mut head)? > 0 {}
 
         let mut request = Self { head, body: Vec::new() };
+        if request.header("transfer-encoding").is_some() {
+            request.body = read_chunks(&mut reader)?;
+            return Ok(request);
+        }
+
         request.body = vec![0; request.header("content-length").map_or(0, |n| n.parse().unwrap())];
         reader.read_exact(&mut request.body)?;
         Ok(request)
@@ -40,8 +45,32 @@ impl Request {
     }
 }
 
-/// Returns a response that closes its connection. Each line of `headers` ends with CRLF.
+/// Reads a body in the chunked transfer encoding.
+pub(crate) fn read_chunks(reader: &mut BufReader<&TcpStream>) -> io::Result<Vec<u8>> {
+    let mut body = Vec::new();
+    loop {
+        let mut size = String::new();
+        reader.read_line(&mut size)?;
+        let size = usize::from_str_radix(size.trim(), 16).map_err(io::Error::other)?;
+
+        let mut chunk = vec![0; size + 2];
+        reader.read_exact(&mut chunk)?;
+        body.extend_from_slice(&chunk[..size]);
+        if size == 0 {
+            return Ok(body);
+        }
+    }
+}
+
+/// Returns a response with `headers`, followed by those that identify a node.
 pub(crate) fn response(status: u16, headers: &str, body: &[u8]) -> Vec<u8> {
+    let mark =
+        if status < 400 { "A3-Version: v0" } else { "Content-Type: application/problem+json" };
+    raw_response(status, &format!("{headers}X-Request-Id: id\r\n{mark}\r\n"), body)
+}
+
+/// Returns a response that closes its connection. Each line of `headers` ends with CRLF.
+pub(crate) fn raw_response(status: u16, headers: &str, body: &[u8]) -> Vec<u8> {
     let framing = format!("Content-Length: {}\r\nConnection: close\r\n", body.len());
     [format!("HTTP/1.1 {status} X\r\n{headers}{framing}\r\n").as_bytes(), body].concat()
 }

@@ -138,8 +138,8 @@ fn trace_is_shown_beside_the_result_and_the_error() {
         ("PUT /kv/k?ttl=1000ms&trace=true", 200, r#"{"message":"stored"}"#),
         ("DELETE /kv/k?trace=true", 503, r#"{"title":"Unavailable"}"#),
         // These responses have no request id.
-        ("GET /traces/", 200, open),
-        ("GET /traces/", 200, complete),
+        ("GET /traces/id", 200, open),
+        ("GET /traces/id", 200, complete),
     ]);
 
     let diagram = "    ms  n1\n   0.0  late\n";

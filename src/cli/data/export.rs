@@ -21,6 +21,7 @@ use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use serde::Serialize;
 use serde_json::json;
 
+use super::export_csv::CsvConverter;
 use super::lines::LineFormat;
 use crate::rest::records::{ErrorLine, ExportEndBody, ExportEndLine};
 use crate::toolkit::CliError;
@@ -81,7 +82,7 @@ enum ExportDestination {
 struct ExportReport<'a> {
     bytes: u64,
     #[serde(flatten)]
-    end: Option<&'a ExportEndBody>,
+    end: &'a ExportEndBody,
 }
 
 /// An open [`ExportDestination`].
@@ -134,10 +135,10 @@ impl Export {
 
     async fn export_cluster(self) -> Result<(), CliError> {
         let destination = ExportDestination::resolve(self.file.as_deref())?;
-        let format = self.line_format();
+        let mut csv = (self.line_format() == LineFormat::Csv).then(CsvConverter::new);
         let prefix = self.prefix.as_ref().map_or(&[][..], |prefix| &prefix.0);
         let prefix = percent_encode(prefix, NON_ALPHANUMERIC);
-        let mut path = format!("/export?format={}&prefix={prefix}", format.name());
+        let mut path = format!("/export?format=ndjson&prefix={prefix}");
         if let Some(level) = self.level.query_parameter() {
             path.push_str(&format!("&{level}"));
         }
@@ -159,8 +160,13 @@ impl Export {
                 Err(error) => return Err(writer.incomplete_error(&error.to_string())),
             };
 
-            bytes += data.len() as u64;
             last_line.push(&data);
+            let data = match &mut csv {
+                Some(csv) => csv.convert(&data).map_err(|e| writer.incomplete_error(&e))?.into(),
+                None => data,
+            };
+
+            bytes += data.len() as u64;
             if !writer.write_unless_closed(&data)? {
                 return Ok(());
             }
@@ -168,18 +174,13 @@ impl Export {
         }
         progress.finish_and_clear();
 
-        // Only NDJSON ends with a summary line, which proves that the export is complete.
-        let end = match format {
-            LineFormat::Ndjson => {
-                Some(last_line.parse_summary().map_err(|reason| writer.incomplete_error(&reason))?)
-            }
-            LineFormat::Csv => None,
-        };
-        if end.as_ref().is_none_or(|end| end.damaged == 0) {
+        // Only the summary line proves that the export is complete.
+        let end = last_line.parse_summary().map_err(|reason| writer.incomplete_error(&reason))?;
+        if end.damaged == 0 {
             writer.finish()?;
         }
 
-        print_report(end.as_ref(), bytes, &writer, self.output)
+        print_report(&end, bytes, &writer, self.output)
     }
 }
 
@@ -198,7 +199,7 @@ async fn next_data(body: &mut Incoming, host: &Host) -> Result<Option<Bytes>, Cl
 /// Reports the size of the export and any warnings from its summary line, and fails if values were
 /// damaged. Nothing is printed to stdout if the records themselves went there.
 fn print_report(
-    end: Option<&ExportEndBody>,
+    end: &ExportEndBody,
     bytes: u64,
     writer: &ExportWriter,
     output: Output,
@@ -208,7 +209,7 @@ fn print_report(
         output::print_json(&ExportReport { bytes, end })?;
     }
 
-    let Some(end @ ExportEndBody { keys, damaged, .. }) = end else { return Ok(()) };
+    let ExportEndBody { keys, damaged, .. } = end;
     if !output.is_json() {
         if !is_stdout {
             eprintln!("{}, {}", pluralize(keys, "key"), human_bytes(bytes));

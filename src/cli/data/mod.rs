@@ -4,6 +4,7 @@ pub(super) mod delete;
 mod diagram;
 pub(super) mod du;
 pub(super) mod export;
+mod export_csv;
 pub(super) mod get;
 pub(super) mod import;
 pub(super) mod lines;

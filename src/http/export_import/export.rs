@@ -68,7 +68,7 @@ parameters! {
 ///
 /// With `format=csv`, the response consists of a header row and one row per record (RFC 4180). CSV
 /// has no end marker, so the node signals a failure by closing the connection early, which makes
-/// curl exit with code 18.
+/// curl exit with code 18. A proxy may hide that, so use JSON Lines or `a3 export` behind one.
 ///
 /// A node serves up to 64 exports and streamed listings at a time.
 #[utoipa::path(

@@ -27,6 +27,7 @@ use super::request::parameter::{ParameterKind, string_enum};
 use crate::formats::TransferFormat;
 
 pub(super) use import::IMPORTS_MAX;
+pub(crate) use writer::{CSV_HEADER, write_line_as_csv_row};
 
 const NDJSON: &str = "application/x-ndjson";
 const CSV: &str = "text/csv";

@@ -361,6 +361,13 @@ proptest! {
             write_line(&RecordLine::from(&item), &mut lines);
             prop_assert!(write_csv_row(&item, &mut rows));
         }
+
+        let mut converted = CSV_HEADER.to_vec();
+        for line in lines.split_inclusive(|byte| *byte == b'\n') {
+            prop_assert!(write_line_as_csv_row(serde_json::from_slice(line).unwrap(), &mut converted));
+        }
+        prop_assert_eq!(&converted, &rows);
+
         let end = ExportEndBody { keys: 1, damaged: 0, strict: true, ..ExportEndBody::default() };
         write_line(&ExportEndLine { end }, &mut lines);
         let longest = line_bytes_max(VALUE_BYTES_MAX);

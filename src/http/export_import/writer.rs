@@ -10,16 +10,16 @@
 use std::borrow::Cow;
 
 use a3_node::listing::ListedKey;
-use a3_types::{Hlc, text};
+use a3_types::{Content, ContentType, Hlc, Key, Record, RecordInfo, text};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 
 use super::line::{BASE64_TYPE_PREFIX, checksum_text};
-use crate::rest::encode_key;
 use crate::rest::records::RecordLine;
+use crate::rest::{encode_key, key_bytes};
 
 /// The header row of a CSV export.
-pub(super) const CSV_HEADER: &[u8] =
+pub(crate) const CSV_HEADER: &[u8] =
     b"key,key_base64,version,written,value,value_base64,content_type,expires_at_ms,checksum\r\n";
 /// Characters that start a formula. In some locales, Excel also accepts the full-width forms.
 const FORMULA_PREFIXES: [char; 2] = ['=', '\u{ff1d}'];
@@ -103,6 +103,32 @@ pub(super) fn write_csv_row(item: &ListedKey, rows: &mut Vec<u8>) -> bool {
     }
     rows.extend_from_slice(b"\r\n");
     true
+}
+
+/// Appends the CSV row for a line of a JSON export, exactly as a CSV export would have it. Returns
+/// false, writing nothing, if the line is not an intact record.
+pub(crate) fn write_line_as_csv_row(line: RecordLine<'_>, rows: &mut Vec<u8>) -> bool {
+    listed_key_of(line).is_some_and(|item| write_csv_row(&item, rows))
+}
+
+fn listed_key_of(line: RecordLine<'_>) -> Option<ListedKey> {
+    let key = Key::new(key_bytes(&line.key, line.key_base64.as_deref())).ok()?;
+    let version = line.version?.parse().ok()?;
+    let written = Hlc(u64::from_str_radix(&line.written?, 16).ok()?);
+
+    let bytes = match line.value {
+        Some(text) => text.into_owned().into_bytes(),
+        None => BASE64_STANDARD.decode(line.value_base64?).ok()?,
+    };
+    let content_type = line.content_type.map(|kind| ContentType::new(kind.into_owned()));
+    let content = Content::Value {
+        bytes: bytes.into(),
+        content_type: content_type.transpose().ok()?,
+        expires_at_ms: line.expires_at_ms,
+    };
+
+    let record = Record::new(&key, version, written, content);
+    Some(ListedKey { key, outline: Some(RecordInfo::from_record(&record, true)) })
 }
 
 /// Encodes a content type as `base64:...` if a spreadsheet could mistake it for a formula, or if it
