@@ -18,13 +18,13 @@ fn empty_node() -> FakeNode {
 }
 
 #[test]
-fn level_is_sent_only_if_it_is_one() {
+fn chosen_level_is_sent() {
     let node = empty_node();
 
     for command in ["ls", "du", "export"] {
         for (options, is_sent) in [
             (&[][..], false),
-            (&["--consistency", "quorum"], false),
+            (&["--consistency", "quorum"], true),
             (&["--consistency", "one"], true),
         ] {
             let (code, _, stderr) = node.run(&[&[command], options].concat());

@@ -10,6 +10,7 @@ mod forwarded;
 mod habits;
 mod listing_levels;
 mod membership;
+mod proxies;
 mod retries;
 mod several_nodes;
 #[path = "../support/mod.rs"]
@@ -411,7 +412,7 @@ fn upload_that_ends_without_a_response_has_an_unknown_outcome() {
 #[test]
 fn touch_sends_a_ttl_and_no_value() {
     let node = fake_store("c-1", true);
-    for (argument, sent) in [("90s", "/kv/a%2Fb?ttl=90000ms"), ("none", "/kv/a%2Fb?ttl=none")] {
+    for (argument, sent) in [("90s", "/kv/a/b?ttl=90000ms"), ("none", "/kv/a/b?ttl=none")] {
         let (code, stdout, stderr) = node.run(&["touch", "a/b", argument]);
         assert_eq!(code, 0, "{stderr}");
         assert!(stdout.contains(sent), "{stdout}");

@@ -153,7 +153,7 @@ mod tests {
         let get = spec(TargetApi::A3, b"").build("https://h:1/a3", Operation::Get, 42, 0).unwrap();
 
         assert_eq!(get.method(), Method::GET);
-        assert_eq!(get.uri(), "/a3/kv/a%2F0000000042?consistency=one");
+        assert_eq!(get.uri(), "/a3/kv/a/0000000042?consistency=one");
         assert_eq!(get.headers()[HOST], "h:1");
     }
 

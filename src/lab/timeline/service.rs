@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use crate::system::SystemClock;
 use crate::toolkit::CliError;
 use crate::toolkit::arguments::{display_key, parse_duration_arg};
-use crate::toolkit::client::{Client, Host, key_path, with_timeout};
+use crate::toolkit::client::{Client, Host, escape_key, key_path, with_timeout};
 use crate::toolkit::dev_control::request::{ConsoleRequest, ControlRequest};
 use crate::toolkit::dev_control::state::{DevState, PAUSED, RUNNING};
 
@@ -78,7 +78,7 @@ pub(in crate::lab) fn recent_keys(collector: &Collector) -> Vec<RecentKeyRow> {
     let keys = collector.recent_keys(SystemClock.wall_ms()).into_iter();
     keys.map(|recent| RecentKeyRow {
         key: display_key(&recent.key),
-        path: key_path(&recent.key).split_off("/kv/".len()),
+        path: escape_key(&recent.key),
         at_ms: recent.at_ms,
         requests: recent.requests,
     })

@@ -40,6 +40,8 @@ pub(crate) struct Host {
     /// False if the addresses come from `A3_HOST` or from the default.
     is_explicit: bool,
     current_address: Arc<Mutex<Option<String>>>,
+    /// The ID of the only cluster that may serve the requests, if the command has chosen one.
+    pinned_cluster: Arc<Mutex<Option<String>>>,
     timeout: Option<Duration>,
 }
 
@@ -51,6 +53,7 @@ impl Host {
             is_default: false,
             is_explicit: true,
             current_address: Arc::default(),
+            pinned_cluster: Arc::default(),
             timeout: None,
         }
     }
@@ -101,6 +104,15 @@ impl Host {
         *self.current_address.lock() = address;
     }
 
+    pub(super) fn pinned_cluster(&self) -> Option<String> {
+        self.pinned_cluster.lock().clone()
+    }
+
+    /// Makes the nodes of all other clusters refuse the subsequent requests.
+    pub(crate) fn pin_cluster(&self, id: String) {
+        *self.pinned_cluster.lock() = Some(id);
+    }
+
     /// Returns the value of `--timeout`.
     pub(crate) fn timeout(&self) -> Option<Duration> {
         self.timeout
@@ -145,6 +157,7 @@ impl FromStr for Host {
             is_default: false,
             is_explicit: true,
             current_address: Arc::default(),
+            pinned_cluster: Arc::default(),
             timeout: None,
         })
     }

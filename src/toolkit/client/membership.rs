@@ -10,9 +10,9 @@ use crate::toolkit::CliError;
 
 /// The part of a node's index page that identifies its cluster.
 #[derive(Deserialize)]
-pub(super) struct Index {
+struct Index {
     /// `None` if the node has not joined a cluster yet.
-    pub(super) cluster_id: Option<String>,
+    cluster_id: Option<String>,
 }
 
 impl Client {

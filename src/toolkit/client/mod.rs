@@ -5,6 +5,7 @@
 //! - A hung node accepts connections but never responds. To distinguish this from a slow request,
 //!   the client polls `/livez` while it waits. A working node always answers that immediately.
 
+mod call;
 mod choice;
 pub(crate) mod connector;
 pub(crate) mod credentials;
@@ -40,6 +41,7 @@ use tower::util::MapResponse;
 use crate::rest::problem::A3_MAJORITY;
 use crate::toolkit::CliError;
 use crate::toolkit::arguments::KeyArg;
+use call::Call;
 use connector::{Connector, Stream};
 use early_response::DiscardAfterClose;
 pub(crate) use host::{Host, HostArgs};
@@ -55,8 +57,7 @@ const TIMEOUT_MARGIN: Duration = Duration::from_secs(1);
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a working node may take to answer a liveness probe.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(3);
-/// Escapes every byte except RFC 3986's unreserved ones. `/` is escaped, too, so that no proxy
-/// normalizes the path.
+/// Escapes every byte except RFC 3986's unreserved ones.
 const KEY_ESCAPE_SET: &AsciiSet =
     &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
@@ -112,11 +113,9 @@ pub(crate) struct ListingLevelArgs {
 }
 
 impl ListingLevelArgs {
-    /// Returns the query parameter for the level. The default is left out, because nodes up to
-    /// release 0.12.0 reject the parameter.
+    /// Returns the query parameter for the level, if the user has chosen one.
     pub(crate) fn query_parameter(self) -> Option<String> {
-        let level = self.consistency.filter(|level| *level != Level::Quorum);
-        level.map(|level| format!("consistency={level}"))
+        self.consistency.map(|level| format!("consistency={level}"))
     }
 }
 
@@ -137,9 +136,22 @@ fn parse_etags(text: &str) -> Result<HeaderValue, String> {
     value.parse().map_err(|_| "must be a version or an ETag".into())
 }
 
+/// Percent-encodes a key, including its slashes.
+pub(crate) fn escape_key(key: &[u8]) -> String {
+    percent_encode(key, KEY_ESCAPE_SET).to_string()
+}
+
 /// Returns the URL path for a key: `/kv/` followed by the percent-encoded key.
+///
+/// Some proxies reject `%2F`, so slashes are encoded only if a proxy might otherwise merge or
+/// resolve them, as in `a//b` and `a/../b`.
 pub(crate) fn key_path(key: &[u8]) -> String {
-    format!("/kv/{}", percent_encode(key, KEY_ESCAPE_SET))
+    let segments: Vec<String> = key.split(|byte| *byte == b'/').map(escape_key).collect();
+    let has_dot_segment = segments.iter().any(|segment| segment == "." || segment == "..");
+    let has_double_slash = segments.iter().rev().skip(1).any(String::is_empty);
+
+    let slash = if has_dot_segment || has_double_slash { "%2F" } else { "/" };
+    format!("/kv/{}", segments.join(slash))
 }
 
 /// Enough for a page with the largest value, which JSON escaping can double.
@@ -371,11 +383,14 @@ pub(crate) async fn send_streaming(
     let client = Client::new();
     let streaming_client = HyperClient::builder(TokioExecutor::new()).build(Connector::new());
     let address = client.choose_address(host).await?;
-    let headers = client.confine_to_test_clusters(&method, host, &address, headers).await?;
-    let request = build_request(method, &address, path, headers, body)?;
+    let call = Call { method: &method, host, address: &address, path };
+    let request = call.request(headers, body)?;
 
     let exchange = async {
-        streaming_client.request(request).await.map_err(|e| transport_error(&address, &e))
+        let response =
+            streaming_client.request(request).await.map_err(|e| transport_error(&address, &e))?;
+        call.check_response(response.status().as_u16(), response.headers())?;
+        Ok(response)
     };
     let response = match host.timeout() {
         Some(_) => with_liveness_probes(host, exchange).await,
@@ -475,8 +490,18 @@ mod tests {
     }
 
     #[test]
+    fn slashes_are_encoded_only_if_a_proxy_might_normalize_them() {
+        for key in ["a/b", "a/", "a/.b/c.."] {
+            assert_eq!(key_path(key.as_bytes()), format!("/kv/{key}"));
+        }
+        for key in ["/a", "/", "a//b", "a//", "a/../b", "a/.", "./a"] {
+            assert_eq!(key_path(key.as_bytes()), format!("/kv/{}", key.replace('/', "%2F")));
+        }
+    }
+
+    #[test]
     fn key_path_round_trips_every_byte() {
-        assert_eq!(key_path(b"a/b c%?#"), "/kv/a%2Fb%20c%25%3F%23");
+        assert_eq!(key_path(b"a/b c%?#"), "/kv/a/b%20c%25%3F%23");
         assert_eq!(key_path("\u{1f980}~".as_bytes()), "/kv/%F0%9F%A6%80~");
 
         let all_bytes: Vec<u8> = (0..=255).collect();

@@ -13,7 +13,8 @@ use hyper::Method;
 use hyper::header::{HeaderMap, HeaderName};
 use tokio::time::sleep;
 
-use super::{Client, Host, RESPONSE_TIMEOUT, RestResponse, build_request, with_timeout};
+use super::call::Call;
+use super::{Client, Host, RESPONSE_TIMEOUT, RestResponse, with_timeout};
 use crate::rest::problem::ProblemBody;
 use crate::rest::states::WriteOutcome;
 use crate::toolkit::CliError;
@@ -96,10 +97,11 @@ impl Client {
             let headers = headers.clone();
             let body = Full::new(body.clone());
             async move {
-                let headers =
-                    self.confine_to_test_clusters(&method, host, &address, headers).await?;
-                let request = build_request(method, &address, path, headers, body)?;
-                with_timeout(RESPONSE_TIMEOUT, host, self.exchange(&address, request)).await
+                let call = Call { method: &method, host, address: &address, path };
+                let exchange = self.exchange(&address, call.request(headers, body)?);
+                let response = with_timeout(RESPONSE_TIMEOUT, host, exchange).await?;
+                call.check_response(response.status, &response.headers)?;
+                Ok(response)
             }
         };
 

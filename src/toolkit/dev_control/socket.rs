@@ -38,7 +38,7 @@ const PATH_BYTES_MAX: usize = 103;
 /// The prefix of the temporary cluster directories that [`find_cluster_dir`] searches.
 const DIR_PREFIX: &str = "a3-dev-";
 /// The directory prefix for `a3 dev -- COMMAND`, whose cluster other commands must not discover.
-pub(crate) const UNLISTED_DIR_PREFIX: &str = "a3-run-";
+const UNLISTED_DIR_PREFIX: &str = "a3-run-";
 /// The environment variable that selects the cluster directory when `--dir` is not given.
 pub(crate) const DEV_DIR_ENV_VAR: &str = "A3_DEV_DIR";
 const REQUEST_BYTES_MAX: u64 = 16 << 10;

@@ -118,6 +118,8 @@ def losing_first_import(node: Node, lost: list[bytes]) -> Iterator[str]:
 
             self.send_response(status)
             self.send_header("Content-Length", str(len(body)))
+            self.send_header("Content-Type", answer.headers["Content-Type"])
+            self.send_header("X-Request-Id", answer.headers["X-Request-Id"])
             self.end_headers()
             self.wfile.write(body)
 
