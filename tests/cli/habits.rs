@@ -202,7 +202,7 @@ fn import_names_the_keys_that_it_skipped() {
 #[test]
 fn restore_advises_an_import_only_for_what_can_be_imported() {
     let terminal = Terminal::start();
-    for line in ["put users/ada 1", "backup n.db", "export all.ndjson", "export all.csv"] {
+    for line in ["put users/ada 1", "backup --node n.db", "export all.ndjson", "export all.csv"] {
         terminal.run_ok(&format!("a3 {line}"));
     }
     std::fs::write(terminal.dir.path().join("n.db.gz"), b"\x1f\x8b\x08").unwrap();

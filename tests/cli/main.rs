@@ -1,6 +1,7 @@
 //! Runs the CLI as a process, and checks its exit code, stdout and stderr.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic)]
 
+mod backups;
 mod dev;
 mod export_import;
 mod fake;

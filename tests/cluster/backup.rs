@@ -31,7 +31,7 @@ async fn single_node_is_restored_from_its_backup() {
     assert_eq!(node.request("PUT", "/kv/gone", "x").await.status, 201);
     assert_eq!(node.request("DELETE", "/kv/gone", "").await.status, 200);
 
-    let backup = a3(&node, &["backup", "-o", "json"]);
+    let backup = a3(&node, &["backup", "--node", "-o", "json"]);
     assert!(backup.status.success(), "{}", text(&backup.stderr));
     let report: serde_json::Value = serde_json::from_slice(&backup.stdout).unwrap();
     let file = report["file"].as_str().unwrap().to_owned();
@@ -92,7 +92,7 @@ async fn single_node_is_restored_from_its_backup() {
 async fn backup_of_an_unreachable_node_leaves_no_file() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::new(1, dir.path().join("node1"), &[]);
-    let failed = a3(&node, &["backup", "kept.db"]);
+    let failed = a3(&node, &["backup", "--node", "kept.db"]);
     assert_eq!(failed.status.code(), Some(69), "{}", text(&failed.stderr));
     assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
 }

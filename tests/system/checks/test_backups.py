@@ -57,14 +57,15 @@ def interrupted_backups(old: Cluster, operator: Operator) -> None:
     interrupted = operator.manifests()[-1]
     check(not interrupted["finished"], f"a backup is killed after {interrupted['keys']:,} keys")
     old.nodes[2].kill()
+    changed, deleted = "key-0000000000", "key-0000000001"
+    check(first.put(changed, b"new").ok and first.delete(deleted).ok, "two keys of its first part are changed")
     done = operator.result(first, *backup)
+    part = pathlib.Path(done["folder"], "keys-000001.ndjson")
+    saved = {line.get("key"): line.get("value") for line in map(json.loads, part.read_text().splitlines())}
     manifests = operator.manifests()
-    check(
-        done["complete"] and manifests[-1]["started_ms"] == interrupted["started_ms"],
-        "the backup resumes and completes while a node is down",
-    )
+    check(done["complete"], "the next backup completes while a node is down")
+    check(saved[changed] == "new" and deleted not in saved, "it reflects both changes")
     check(len(manifests) == 2, "the two most recent backups are kept")
-    incomplete(old, operator)
 
 
 def incomplete(old: Cluster, operator: Operator) -> None:
@@ -96,8 +97,8 @@ def test_restore() -> None:
 
 
 def test_interrupted() -> None:
-    """A three-part backup and its restore both resume after an interruption. Nodes fail during the backups."""
-    move(110_000, interrupted_backups, interrupted_restore)
+    """After an interruption, a three-part backup starts over, and its restore resumes. Nodes fail during the backups."""
+    move(110_000, interrupted_backups, interrupted_restore, afterward=incomplete)
 
 
 def strict_export(node: Node) -> bytes:
@@ -110,7 +111,12 @@ def strict_export(node: Node) -> bytes:
     return bytes(wait_until("an export is strict", attempt, 300, every=0.5))
 
 
-def move(keys: int, back_up: Step, restore: Step) -> None:
+def records(export: bytes) -> list[bytes]:
+    """Omits the summary line, which also says whether all nodes were up."""
+    return export.splitlines()[:-1]
+
+
+def move(keys: int, back_up: Step, restore: Step, afterward: Step | None = None) -> None:
     old, new = Cluster(rf=3), Cluster(count=4, rf=2)
     with tempfile.TemporaryDirectory(prefix="a3-backups-") as folder:
         try:
@@ -127,8 +133,10 @@ def move(keys: int, back_up: Step, restore: Step) -> None:
                 all(answer.ok for answer in answers) and operator.a3(first, "token", "revoke", "revoked").returncode == 0,
                 f"{keys:,} keys are stored, and a token is revoked",
             )
-            exported = first.ask("GET", "/export", timeout=300).body
             back_up(old, operator)
+            exported = first.ask("GET", "/export", timeout=300).body
+            if afterward:
+                afterward(old, operator)
             for node in old.nodes:
                 node.kill()
 
@@ -140,7 +148,7 @@ def move(keys: int, back_up: Step, restore: Step) -> None:
                 node.wait_ready(60)
             check(status_with(valid, new.nodes[0]) == 401, "the new cluster rejects the old tokens before the restore")
             restore(new, operator)
-            check(strict_export(new.nodes[1]) == exported, "every key, version and expiry time is restored")
+            check(records(strict_export(new.nodes[1])) == records(exported), "every key, version and expiry time is restored")
             statuses = [(status_with(valid, node), status_with(revoked, node)) for node in new.nodes]
             (listed,) = (token for token in new.nodes[0].ask("GET", "/tokens").json()["tokens"] if token["revoked"])
             new.nodes[0].ask(

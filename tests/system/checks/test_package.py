@@ -66,7 +66,7 @@ def check_service(machine: Machine) -> None:
     status = machine.run("a3", "status", "-o", "wide")
     row = next(line for line in status.splitlines() if line.startswith("n1"))
     check("here" in row and "?" not in row, "a3 status shows all of the node's details, including the zone from a3.env")
-    machine.run("a3", "backup", "/tmp/n1.db")
+    machine.run("a3", "backup", "--node", "/tmp/n1.db")
     owner = machine.run("stat", "--format", "%U %a", DATA, f"{DATA}/a3.db").split()
     check(owner[:2] == ["a3", "750"] and owner[2] == "a3", "only the service's user can open the data")
 

@@ -136,7 +136,7 @@ def test_restore() -> None:
         [node], file = cluster.nodes, os.path.join(cluster.folder, "backup.db")
         token = leaked(node)
         check(revoke(node, token).ok, "the token is revoked before the backup")
-        a3(node, "backup", file)
+        a3(node, "backup", "--node", file)
         node.kill()
         shutil.rmtree(node.data)
         with refused("a3 restore", token, node):
@@ -152,7 +152,7 @@ def test_all_lost() -> None:
         first, file = cluster.nodes[0], os.path.join(cluster.folder, "backup.db")
         token = leaked(first)
         check(first.put("key", b"value", consistency="all").ok and revoke(first, token).ok, "the token is revoked")
-        a3(first, "backup", file)
+        a3(first, "backup", "--node", file)
         for node in cluster.nodes:
             node.kill()
             shutil.rmtree(node.data)
@@ -203,7 +203,7 @@ def test_replacement(from_backup: bool) -> None:
     with secured(3) as cluster:
         (first, _, lost), file = cluster.nodes, os.path.join(cluster.folder, "backup.db")
         token = leaked(first)
-        a3(lost, "backup", file)
+        a3(lost, "backup", "--node", file)
         check(revoke(first, token).ok, "the token is revoked")
         lost.kill()
         shutil.rmtree(lost.data)

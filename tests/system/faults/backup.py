@@ -51,7 +51,7 @@ def backup(_options):
         file = os.path.join(cluster.folder, "n2.db")
         with load:
             time.sleep(1)
-            code, text = a3(victim, "backup", file)
+            code, text = a3(victim, "backup", "--node", file)
             time.sleep(1)
         check(code == 0, f"a backup under load: {text.strip().splitlines()[-1]}")
         check(not load.failures(), f"the load meanwhile: {load.summary()}")

@@ -55,7 +55,7 @@ def used(node: Node) -> float:
 
 def check_backup(cluster: Cluster, keys: list[str]) -> None:
     file = os.path.join(cluster.folder, "full.db")
-    run(program(), "backup", "--host", cluster.nodes[0].url, file)
+    run(program(), "backup", "--node", "--host", cluster.nodes[0].url, file)
     run(program(), "restore", file, env=cluster.nodes[0].environment(DATA_DIR=os.path.join(cluster.folder, "restored")))
     lines = run(program(), "export", "--backup", file).count("\n")
     check(lines >= 0.9 * len(keys), f"a node with a full disk produces a restorable backup of {lines} records")

@@ -55,7 +55,7 @@ def node_backup(stores: Stores, keys: int) -> Sample:
     store = stores.shared(full_a3, keys)
     with new_directory() as directory:
         with cost_of(store) as sample:
-            A3Command(store).run("backup", str(directory / "node.db"))
+            A3Command(store).run("backup", "--node", str(directory / "node.db"))
 
         with contextlib.closing(sqlite3.connect(directory / "node.db")) as database:
             verify("keys in the backup", database.execute("SELECT count(*) FROM records").fetchone()[0], keys)

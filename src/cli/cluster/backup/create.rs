@@ -1,5 +1,7 @@
 //! `a3 backup --cluster`: saves all keys as a series of export files, called parts, and then saves
 //! the access tokens.
+//!
+//! An interrupted backup is never resumed, because its parts lack the writes made since then.
 
 use std::fs;
 use std::num::NonZeroUsize;
@@ -19,7 +21,7 @@ use super::directory::{ClusterBackup, Manifest, TOKENS_FILE, backups_to_prune, p
 use super::files::NewFile;
 use super::verify::DamagedFiles;
 use super::{
-    FRAME_TIMEOUT, MISSING_SLOTS_TIMEOUT, RETRY_INTERVAL, identify_cluster, start_members_advice,
+    FRAME_TIMEOUT, MISSING_SLOTS_TIMEOUT, RETRY_INTERVAL, pin_cluster, start_members_advice,
     with_retries,
 };
 use crate::rest::records::{ErrorLine, ExportEndBody, ExportEndLine};
@@ -31,9 +33,6 @@ use crate::toolkit::client::{
 use crate::toolkit::output::part_file::{PartFile, write_error};
 use crate::toolkit::output::{self, Output};
 
-/// How long after an interruption a backup may still be resumed, in milliseconds. If it resumed any
-/// later, it would mix data from very different times.
-const RESUME_WINDOW_MS: u64 = 3_600_000;
 /// The last line of a part is shorter than this, whether it is a summary or an error.
 const LAST_LINE_BYTES_MAX: usize = 64 * 1024;
 
@@ -46,13 +45,13 @@ pub(super) async fn run(
     CliError::check_new_directory(dir)?;
 
     let client = Client::new();
-    let (cluster_id, is_secured) = identify_cluster(&client, host).await?;
+    let cluster = pin_cluster(&client, host).await?;
 
     fs::create_dir_all(dir).map_err(|e| write_error(dir, &e))?;
     // This file only serves as a lock that keeps other backups out of the directory.
     let _lock = PartFile::create(&dir.join("running"))?;
 
-    let mut backup = resume_or_begin(dir, &cluster_id)?;
+    let mut backup = ClusterBackup::create(dir, cluster.id, SystemClock.wall_ms())?;
     while backup.manifest.parts.is_empty() || backup.manifest.next.is_some() {
         let (part, end) = next_part(&backup, host).await?;
         add_part(&mut backup, part, end)?;
@@ -62,7 +61,7 @@ pub(super) async fn run(
     }
 
     // Save the tokens last, to include any that were revoked while the backup was running.
-    if is_secured {
+    if cluster.is_secured {
         let tokens =
             with_retries(host, async || client.get(host, "/tokens").await?.error_for_status())
                 .await?;
@@ -99,13 +98,22 @@ fn prune_old_backups(
     output: Output,
 ) -> Result<(), CliError> {
     let (mut backups, _) = ClusterBackup::list_directory(dir)?;
-    // Put the new backup first, even if a wrong clock gave another one a later date.
+    // Whatever the other manifests claim, the new backup comes first, so it is never deleted.
     backups.sort_by_key(|other| other.path != new.path);
 
-    let is_intact = |backup: &ClusterBackup| {
+    let now_ms = SystemClock.wall_ms();
+    let counts = |backup: &ClusterBackup| {
         // The new backup has just been verified.
         if backup.path == new.path {
             return true;
+        }
+        // Its true age is unknown, so it must not displace a backup that may be newer.
+        if backup.manifest.is_dated_after(now_ms) {
+            output.print_hint(&format!(
+                "a3: warning: {} is dated in the future, so it does not count toward --keep",
+                backup.path.display()
+            ));
+            return false;
         }
 
         let Some(damage) = DamagedFiles::scan(backup).describe() else { return true };
@@ -115,24 +123,10 @@ fn prune_old_backups(
         false
     };
 
-    for old in backups_to_prune(&backups, &new.manifest.cluster_id, keep, is_intact) {
+    for old in backups_to_prune(&backups, &new.manifest.cluster_id, keep, counts) {
         fs::remove_dir_all(&old.path).map_err(|e| CliError::for_path(&old.path, e))?;
     }
     Ok(())
-}
-
-fn resume_or_begin(dir: &Path, cluster_id: &str) -> Result<ClusterBackup, CliError> {
-    let now_ms = SystemClock.wall_ms();
-    let (backups, _) = ClusterBackup::list_directory(dir)?;
-    let latest = backups.into_iter().find(|backup| backup.manifest.cluster_id == cluster_id);
-
-    if let Some(backup) = latest
-        && !backup.manifest.finished
-        && now_ms.abs_diff(backup.manifest.updated_ms) < RESUME_WINDOW_MS
-    {
-        return Ok(backup);
-    }
-    ClusterBackup::create(dir, cluster_id.to_owned(), now_ms)
 }
 
 fn add_part(backup: &mut ClusterBackup, part: NewFile, end: ExportEndBody) -> Result<(), CliError> {
@@ -165,7 +159,7 @@ async fn next_part(
     let path = format!("/export?part=true&partial=true{cursor}");
 
     // There is no point in waiting for missing slots if an earlier part already has gaps.
-    let has_gaps = !manifest.covers_acknowledged_writes() || !manifest.missing_slots.is_empty();
+    let has_gaps = !manifest.missing_slots.is_empty();
     let deadline = Instant::now() + if has_gaps { Duration::ZERO } else { MISSING_SLOTS_TIMEOUT };
 
     let attempt = async || {
@@ -176,8 +170,7 @@ async fn next_part(
 
     loop {
         let (part, end) = with_retries(host, attempt).await?;
-        let is_complete = end.is_covered() && end.unreachable_slots.is_empty();
-        if is_complete || Instant::now() >= deadline {
+        if end.unreachable_slots.is_empty() || Instant::now() >= deadline {
             return Ok((part, end));
         }
         sleep(RETRY_INTERVAL).await;

@@ -7,7 +7,10 @@
 //!   tokens.json            the response to GET /tokens
 //! ```
 //!
-//! Invariant: the manifest lists only files that are complete and synced to disk.
+//! Invariants:
+//! - The manifest lists only files that are complete and synced to disk.
+//! - The backups that were written to one directory are ordered correctly, whatever the clock said,
+//!   because each one records the existing backups that its own date would fail to follow.
 
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder};
@@ -27,6 +30,8 @@ use crate::toolkit::output::part_file::write_error;
 const MANIFEST_FILE: &str = "manifest.json";
 pub(super) const TOKENS_FILE: &str = "tokens.json";
 const FORMAT_VERSION: u32 = 1;
+/// How far the clocks of the machines that take and restore backups may differ.
+const CLOCK_TOLERANCE_MS: u64 = 60_000;
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Manifest {
@@ -34,8 +39,13 @@ pub(super) struct Manifest {
     pub(super) cluster_id: String,
     pub(super) started_ms: u64,
     pub(super) updated_ms: u64,
-    /// Whether the backup has reached the last key. If not, it resumes from the cursor in `next`.
+    /// The start times of the backups that were already in the directory, although they are dated
+    /// later than this one. It is empty unless a clock was wrong.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    taken_after_ms: Vec<u64>,
+    /// Whether the backup has reached the last key.
     pub(super) finished: bool,
+    /// The cursor of the next part.
     pub(super) next: Option<String>,
     /// Whether the backup is finished, covers every slot, and contains no damaged keys.
     pub(super) complete: bool,
@@ -44,7 +54,7 @@ pub(super) struct Manifest {
     /// False if a fallback stood in for an unreachable home replica during the backup.
     pub(super) strict: bool,
     /// Whether the backup contains every write that a majority acknowledged, despite relying on
-    /// fallbacks. Present only if `strict` is false, and false only with nodes up to release 0.12.0.
+    /// fallbacks. Present only if `strict` is false, and false only in backups of old releases.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) covered: Option<bool>,
     pub(super) keys: u64,
@@ -83,6 +93,11 @@ impl Manifest {
         self.covered.unwrap_or(self.strict)
     }
 
+    /// Whether the backup is dated in the future, so that either its clock or ours is wrong.
+    pub(super) fn is_dated_after(&self, now_ms: u64) -> bool {
+        self.started_ms > now_ms.saturating_add(CLOCK_TOLERANCE_MS)
+    }
+
     pub(super) fn total_bytes(&self) -> u64 {
         self.parts.iter().fold(0, |sum, part| sum.saturating_add(part.bytes))
     }
@@ -117,10 +132,13 @@ pub(super) struct ClusterBackup {
 impl ClusterBackup {
     /// Creates an empty backup in a new subdirectory of `dir`.
     pub(super) fn create(dir: &Path, cluster_id: String, now_ms: u64) -> Result<Self, CliError> {
+        let (existing, _) = Self::list_directory(dir)?;
+        let start_times = existing.iter().map(|backup| backup.manifest.started_ms);
         let manifest = Manifest {
             format: FORMAT_VERSION,
             cluster_id,
             started_ms: now_ms,
+            taken_after_ms: start_times.filter(|started_ms| *started_ms > now_ms).collect(),
             strict: true,
             ..Manifest::default()
         };
@@ -182,8 +200,7 @@ impl ClusterBackup {
             }
         }
 
-        backups.sort_by_key(|backup| std::cmp::Reverse(backup.manifest.started_ms));
-        Ok((backups, errors))
+        Ok((newest_first(backups), errors))
     }
 
     pub(super) fn save(&mut self, now_ms: u64) -> Result<(), CliError> {
@@ -207,15 +224,31 @@ impl ClusterBackup {
     }
 }
 
+/// Sorts backups by date, except that none comes before a backup that was taken after it.
+fn newest_first(mut backups: Vec<ClusterBackup>) -> Vec<ClusterBackup> {
+    backups.sort_by_key(|backup| std::cmp::Reverse(backup.manifest.started_ms));
+
+    let mut sorted = Vec::new();
+    while !backups.is_empty() {
+        let superseded: BTreeSet<&u64> =
+            backups.iter().flat_map(|backup| &backup.manifest.taken_after_ms).collect();
+        let newest =
+            backups.iter().position(|backup| !superseded.contains(&backup.manifest.started_ms));
+        // Only an edited manifest can leave no candidate.
+        sorted.push(backups.remove(newest.unwrap_or(0)));
+    }
+    sorted
+}
+
 /// Selects the backups to delete from `backups`, which must be sorted newest first.
 ///
 /// The cluster's latest `keep` complete backups are kept, along with up to `keep` incomplete ones
-/// that are newer than all of them. Damaged backups do not count toward either limit.
+/// that are newer than all of them. Only backups for which `counts` is true use up these limits.
 pub(super) fn backups_to_prune<'a>(
     backups: &'a [ClusterBackup],
     cluster_id: &str,
     keep: usize,
-    mut is_intact: impl FnMut(&ClusterBackup) -> bool,
+    mut counts: impl FnMut(&ClusterBackup) -> bool,
 ) -> Vec<&'a ClusterBackup> {
     let mut to_delete = Vec::new();
     let mut complete_kept = 0;
@@ -233,7 +266,7 @@ pub(super) fn backups_to_prune<'a>(
         let kept = if manifest.complete { &mut complete_kept } else { &mut incomplete_kept };
         if *kept >= keep || is_superseded {
             to_delete.push(backup);
-        } else if is_intact(backup) {
+        } else if counts(backup) {
             *kept += 1;
         }
     }
@@ -244,8 +277,12 @@ pub(super) fn backups_to_prune<'a>(
 /// Selects the backup to restore from `backups`, which must be sorted newest first.
 ///
 /// # Errors
-/// Fails if there is no complete backup, or if the user has to choose between several clusters.
-pub(super) fn latest_complete(backups: &[ClusterBackup]) -> Result<&ClusterBackup, String> {
+/// Fails if there is no complete backup, or if the user has to choose, because there are several
+/// clusters or the dates cannot be trusted.
+pub(super) fn latest_complete(
+    backups: &[ClusterBackup],
+    now_ms: u64,
+) -> Result<&ClusterBackup, String> {
     let complete = || backups.iter().filter(|backup| backup.manifest.complete);
 
     // Prefer backups that contain keys. A scheduled job may have backed up the new, empty cluster
@@ -256,18 +293,35 @@ pub(super) fn latest_complete(backups: &[ClusterBackup]) -> Result<&ClusterBacku
     latest_per_cluster.retain(|backup| clusters.insert(&backup.manifest.cluster_id));
 
     if latest_per_cluster.len() > 1 {
-        let line = |ClusterBackup { path, manifest }: &&ClusterBackup| {
-            format!("\n  {}: {}", path.display(), pluralize(manifest.keys, "key"))
-        };
-        let lines: String = latest_per_cluster.iter().map(line).collect();
+        let lines = list_candidates(latest_per_cluster);
         return Err(format!("found backups of several clusters; specify one of these:{lines}"));
     }
 
-    let latest_complete = latest_per_cluster.pop().or_else(|| complete().next());
-    Ok(latest_complete.ok_or(match backups {
+    let latest = latest_per_cluster.pop().or_else(|| complete().next()).ok_or(match backups {
         [] => "no cluster backup found; create one with a3 backup --cluster",
         _ => "no complete backup found; to restore an incomplete one, specify its directory",
-    })?)
+    })?;
+
+    // Any backup that is dated in the future may be the latest, and so may the first one that is not.
+    let same_cluster =
+        || complete().filter(|backup| backup.manifest.cluster_id == latest.manifest.cluster_id);
+    let is_in_future = |backup: &&ClusterBackup| backup.manifest.is_dated_after(now_ms);
+    if is_in_future(&latest) && same_cluster().count() > 1 {
+        let latest_in_past = same_cluster().find(|backup| !is_in_future(backup));
+        let lines = list_candidates(same_cluster().filter(is_in_future).chain(latest_in_past));
+        return Err(format!(
+            "a backup is dated in the future, so its clock or this machine's is wrong, and the \
+             latest backup is unknown; specify one of these:{lines}"
+        ));
+    }
+    Ok(latest)
+}
+
+fn list_candidates<'a>(backups: impl IntoIterator<Item = &'a ClusterBackup>) -> String {
+    let line = |ClusterBackup { path, manifest }: &ClusterBackup| {
+        format!("\n  {}: {}", path.display(), pluralize(manifest.keys, "key"))
+    };
+    backups.into_iter().map(line).collect()
 }
 
 #[cfg(test)]
@@ -311,11 +365,26 @@ mod tests {
 
     #[test]
     fn restore_takes_the_last_complete_backup_unless_several_clusters_have_keys() {
-        let chosen = |specs: &[(&str, bool, u64)]| latest_complete(&make_backups(specs)).map(age);
+        let chosen =
+            |specs: &[(&str, bool, u64)]| latest_complete(&make_backups(specs), 100).map(age);
         assert_eq!(chosen(&[("new", true, 0), ("old", false, 9), ("old", true, 9)]), Ok(2));
         assert_eq!(chosen(&[("new", true, 1), ("new", true, 9)]), Ok(0));
         assert!(chosen(&[("new", true, 1), ("old", true, 9)]).unwrap_err().contains("specify one"));
         assert!(chosen(&[("old", false, 9)]).unwrap_err().contains("no complete backup"));
+    }
+
+    #[test]
+    fn backups_are_listed_in_the_order_of_their_creation_whatever_the_clock_said() {
+        let dir = tempfile::tempdir().unwrap();
+        let clock = [31, 62, 33, 64, 5, 36, 7, 38, 63];
+
+        for now_ms in clock {
+            ClusterBackup::create(dir.path(), "a".into(), now_ms).unwrap();
+        }
+
+        let (backups, _) = ClusterBackup::list_directory(dir.path()).unwrap();
+        let oldest_first = backups.iter().rev().map(|backup| backup.manifest.started_ms);
+        assert_eq!(oldest_first.collect::<Vec<_>>(), clock);
     }
 
     #[test]

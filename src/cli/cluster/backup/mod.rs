@@ -30,6 +30,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::rest::cluster::{ClusterBody, HealthBody};
 use crate::toolkit::CliError;
+use crate::toolkit::client::host::dev_node_number;
 use crate::toolkit::client::{
     Client, Host, HostArgs, block_on, empty_body, fetch, next_frame_with_timeout, root_cause,
     send_streaming,
@@ -50,21 +51,27 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const MISSING_SLOTS_TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum size of an error response body, in bytes.
 const ERROR_BODY_BYTES_MAX: usize = 64 * 1024;
+const SCOPE_ADVICE: &str = "specify what to back up:
+  a3 backup --cluster FOLDER  saves every key of the cluster
+  a3 backup --node [FILE]     saves one node's database, which has only the keys of that node";
 
 /// Back up a running cluster to a directory, or one node to a file.
 ///
 /// With --cluster, the backup contains every key and the access tokens, and can be restored into a
-/// cluster of any size. Rerun the command to resume an interrupted backup. Exits with code 1 if
-/// keys may be missing.
+/// cluster of any size. It reflects every write that was acknowledged before the command began, or
+/// the command exits with code 1.
 ///
-/// Without --cluster, the backup is a copy of one node's database. It is written to FILE.part, and
-/// only replaces FILE once it is complete and verified.
+/// With --node, the backup is a copy of one node's database, which has only the keys that this node
+/// stores. It is written to FILE.part, and only replaces FILE once it is complete and verified.
 ///
 /// Backup files are readable only by their owner.
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Backup {
-    /// File to write [default: named after the node, the cluster and the time]
+    /// File to write with --node [default: named after the node, the cluster and the time]
     file: Option<PathBuf>,
+    /// Back up only the node that --host selects.
+    #[arg(long, conflicts_with_all = ["cluster", "keep", "verify"])]
+    node: bool,
     /// Back up the whole cluster to a new subdirectory of this directory.
     #[arg(long, value_name = "FOLDER", conflicts_with = "file")]
     cluster: Option<PathBuf>,
@@ -96,6 +103,7 @@ impl Backup {
             return block_on(create::run(dir, self.keep, &self.target.host, self.output));
         }
 
+        self.check_node_backup_is_meant()?;
         let NodeBackup { file, bytes, sha256 } = block_on(self.download())?;
         if self.output.is_json() {
             return output::print_json(
@@ -103,6 +111,20 @@ impl Backup {
             );
         }
         output::print_line(&format!("{}\n{bytes} bytes, SHA-256 {sha256}", file.display()))
+    }
+
+    /// A node backup lacks the keys of other nodes, so it is never the default.
+    fn check_node_backup_is_meant(&self) -> Result<(), CliError> {
+        if !self.node {
+            return Err(CliError::Usage(SCOPE_ADVICE.into()));
+        }
+
+        match self.file.as_deref().and_then(Path::to_str).and_then(dev_node_number) {
+            Some(number) => Err(CliError::Usage(format!(
+                "n{number} would be the name of the file; to choose the node, use --host"
+            ))),
+            None => Ok(()),
+        }
     }
 
     async fn download(&self) -> Result<NodeBackup, CliError> {
@@ -161,16 +183,26 @@ fn start_members_advice(health: &HealthBody) -> String {
     }
 }
 
-/// Returns the cluster's ID and whether it is secured. The first request is not retried, so a wrong
-/// address fails immediately.
-async fn identify_cluster(client: &Client, host: &Host) -> Result<(String, bool), CliError> {
+/// The cluster that is being backed up or restored.
+struct TargetCluster {
+    id: String,
+    epoch: u64,
+    is_secured: bool,
+}
+
+/// Identifies the cluster, and restricts all later requests to it. A failover could otherwise
+/// continue with another cluster, and the result would still look complete.
+///
+/// The first request is not retried, so a wrong address fails immediately.
+async fn pin_cluster(client: &Client, host: &Host) -> Result<TargetCluster, CliError> {
     let index: Value = fetch(client, host, "/").await?;
     let cluster: ClusterBody =
         with_retries(host, async || fetch(client, host, "/cluster").await).await?;
 
     let id = safe_file_name(&cluster.cluster_id)
         .ok_or_else(|| CliError::Failed(format!("{host} is not an a3 node")))?;
-    Ok((id, index["secured"] == true))
+    host.pin_cluster(id.clone());
+    Ok(TargetCluster { id, epoch: cluster.epoch, is_secured: index["secured"] == true })
 }
 
 /// The file name, size and checksum that the node announces in its response headers.

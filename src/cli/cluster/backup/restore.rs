@@ -3,7 +3,8 @@
 //! Invariants:
 //! - Nothing is written until the whole backup has been verified.
 //! - It is always safe to send a part again. A progress file in the backup records how many parts
-//!   have been restored, but only to save time after an interruption.
+//!   have been restored, but only to save time after an interruption. It counts only within one
+//!   epoch, because a cluster that loses data begins a new one.
 
 use std::fs;
 use std::ops::Range;
@@ -25,7 +26,8 @@ use super::files::VerifiedFile;
 use super::restore_report::RestoreReport;
 use super::verify::DamagedFiles;
 use super::{
-    MISSING_SLOTS_TIMEOUT, RETRY_INTERVAL, identify_cluster, start_members_advice, with_retries,
+    MISSING_SLOTS_TIMEOUT, RETRY_INTERVAL, TargetCluster, pin_cluster, start_members_advice,
+    with_retries,
 };
 use crate::rest::cluster::HealthBody;
 use crate::rest::problem::{ImportBody, ProblemBody};
@@ -101,13 +103,13 @@ impl RestoreArgs {
     ) -> Result<(), CliError> {
         let client = Client::new();
         let prefixes = Prefixes::new(&self.prefix)?;
-        let (cluster_id, is_secured) = identify_cluster(&client, host).await?;
+        let cluster = pin_cluster(&client, host).await?;
 
         // Only a full restore with default options can be resumed, because it sends the same data
         // on every run.
         let is_resumable = !self.needs_cluster_backup();
-        let (mut backup, warning) = choose_backup(path, &cluster_id, is_resumable)?;
-        let progress_path = is_resumable.then(|| progress_file(&backup, &cluster_id));
+        let (mut backup, warning) = choose_backup(path, &cluster, is_resumable)?;
+        let progress = is_resumable.then(|| ProgressFile::new(&backup, &cluster));
 
         let damage = DamagedFiles::scan(&backup);
         let mut report = RestoreReport::new(&backup, damage.describe());
@@ -126,15 +128,15 @@ impl RestoreArgs {
             self.confirm(&restore.preview().await?)?;
         }
 
-        restore.restore_keys(progress_path.as_deref(), &mut report).await?;
+        restore.restore_keys(progress.as_ref(), &mut report).await?;
 
         // Restore the access tokens last, so that clients cannot use them to access a half-restored
         // cluster.
         if self.includes_tokens() {
-            restore.restore_tokens(is_secured, &mut report).await?;
+            restore.restore_tokens(cluster.is_secured, &mut report).await?;
         }
-        if let Some(path) = progress_path {
-            let _ = fs::remove_file(path);
+        if let Some(progress) = progress {
+            let _ = fs::remove_file(progress.path);
         }
 
         if output.is_json() {
@@ -298,13 +300,15 @@ impl Restore<'_> {
     /// Imports the parts in order, skipping those that an interrupted run already restored.
     async fn restore_keys(
         &self,
-        progress_path: Option<&Path>,
+        progress: Option<&ProgressFile>,
         report: &mut RestoreReport,
     ) -> Result<(), CliError> {
         let parts = &self.backup.manifest.parts;
-        let parts_done = progress_path.and_then(load_progress);
+        let parts_done = progress.and_then(ProgressFile::load);
         report.parts_skipped = parts_done.filter(|done| *done <= parts.len()).unwrap_or(0);
-        save_progress(progress_path, report.parts_skipped);
+        if let Some(progress) = progress {
+            progress.save(report.parts_skipped);
+        }
 
         let mut comparison = Comparison::new(&self.client, self.host, &self.prefixes);
         for (part, number) in parts.iter().zip(1..).skip(report.parts_skipped) {
@@ -313,8 +317,10 @@ impl Restore<'_> {
 
             // Stop saving progress once a key has been skipped. If the restore is interrupted, the
             // next run will then import the affected part again and report the skipped key.
-            if report.has_no_skipped_keys() {
-                save_progress(progress_path, number);
+            if let Some(progress) = progress
+                && report.has_no_skipped_keys()
+            {
+                progress.save(number);
             }
 
             let percent = number * 100 / parts.len();
@@ -427,25 +433,35 @@ impl Restore<'_> {
     }
 }
 
-fn progress_file(backup: &ClusterBackup, cluster_id: &str) -> PathBuf {
-    backup.path.join(format!("restored-into-{cluster_id}"))
+/// Records how many parts of a backup have been restored into a cluster, and in which epoch.
+struct ProgressFile {
+    path: PathBuf,
+    epoch: u64,
 }
 
-fn load_progress(path: &Path) -> Option<usize> {
-    fs::read_to_string(path).ok()?.parse().ok()
-}
+impl ProgressFile {
+    fn new(backup: &ClusterBackup, cluster: &TargetCluster) -> Self {
+        let path = backup.path.join(format!("restored-into-{}", cluster.id));
+        Self { path, epoch: cluster.epoch }
+    }
 
-fn save_progress(path: Option<&Path>, parts_done: usize) {
-    if let Some(path) = path {
+    /// Returns the number of parts that were restored in the current epoch.
+    fn load(&self) -> Option<usize> {
+        let text = fs::read_to_string(&self.path).ok()?;
+        let (epoch, parts_done) = text.split_once(' ')?;
+        if epoch.parse() == Ok(self.epoch) { parts_done.parse().ok() } else { None }
+    }
+
+    fn save(&self, parts_done: usize) {
         // The backup may be read-only, in which case an interrupted restore simply starts over.
-        let _ = fs::write(path, parts_done.to_string());
+        let _ = fs::write(&self.path, format!("{} {parts_done}", self.epoch));
     }
 }
 
 /// Returns the backup to restore, and a warning if a newer one had to be skipped.
 fn choose_backup(
     path: &Path,
-    cluster_id: &str,
+    cluster: &TargetCluster,
     is_resumable: bool,
 ) -> Result<(ClusterBackup, Option<String>), CliError> {
     if let Some(backup) = ClusterBackup::open(path)? {
@@ -463,9 +479,11 @@ fn choose_backup(
 
     // A scheduled job may have backed up the half-restored cluster, so that the directory holds
     // backups of two clusters. In that case, pick the backup whose restore was interrupted.
-    let interrupted =
-        backups.iter().find(|backup| is_resumable && progress_file(backup, cluster_id).exists());
-    let chosen = latest_complete(&backups).or_else(|reason| interrupted.ok_or(reason));
+    let interrupted = backups
+        .iter()
+        .find(|backup| is_resumable && ProgressFile::new(backup, cluster).path.exists());
+    let chosen = latest_complete(&backups, SystemClock.wall_ms())
+        .or_else(|reason| interrupted.ok_or(reason));
 
     // If the latest backup is unreadable, fail instead of silently restoring an older one.
     let name = chosen.as_ref().map(|backup| backup.manifest.directory_name()).unwrap_or_default();
