@@ -1,30 +1,42 @@
 """Tests failover with the nginx configuration in docs/proxies.md, and with CLI commands that are given several addresses.
 
 The cluster runs in its own network namespace with the documented addresses. Only the certificate directory differs. Needs root.
+
+Also tests exports, backups and keys with slashes behind nginx, Caddy, Apache and HAProxy with their default settings.
 """
 
 import contextlib
 import http.client
+import json
 import os
 import pathlib
+import select
 import signal
+import socket
+import socketserver
 import ssl
+import subprocess
 import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 
 import nginx
+import proxies
 import pytest
 from cluster import Answer, Client, Cluster, Failed, Node, aim, check, debian, program, run, wait_until
 from faults.network import Network
 from faults.sick import frozen
+from load import store_many
 
 # A request that is stuck on the failed node exceeds this timeout.
 SECONDS = 20
 LARGE = bytes(range(256)) * 16_384
 EXPORTED_BYTES = 200_000
 WORKERS = 6
+# An export of this many keys has several pages.
+KEYS = 6000
+CUT_AFTER_BYTES = 400_000
 
 
 class Proxy:
@@ -179,3 +191,102 @@ def test_no_majority() -> None:
             proxy.ask("GET", "/kv/k", status=503)
             proxy.ask("PUT", "/kv/k?consistency=one", value)
             check(proxy.ask("GET", "/kv/k?consistency=one").body == value, "consistency=one works")
+
+
+class Relay(socketserver.ThreadingTCPServer):
+    """Sits between a proxy and a node. On request, it ends one long response as a node does when its process dies."""
+
+    daemon_threads = True
+
+    def __init__(self, node: Node) -> None:
+        super().__init__(("127.0.0.1", 0), socketserver.BaseRequestHandler)
+        self.node = node
+        self.cuts_next = False
+
+    def finish_request(self, request: socket.socket | tuple[bytes, socket.socket], _: object) -> None:
+        assert isinstance(request, socket.socket)
+        response_bytes = 0
+        with socket.create_connection(("127.0.0.1", self.node.http)) as upstream, contextlib.suppress(ConnectionError):
+            while True:
+                source = select.select([request, upstream], [], [])[0][0]
+                data = source.recv(16_384)
+                response_bytes = response_bytes + len(data) if source is upstream else 0
+                if self.cuts_next and response_bytes > CUT_AFTER_BYTES:
+                    self.cuts_next = False
+                    return
+                if not data:
+                    return
+                (request if source is upstream else upstream).sendall(data)
+
+
+class DefaultProxy:
+    """Runs commands through a proxy."""
+
+    def __init__(self, relay: Relay, port: int) -> None:
+        self.relay = relay
+        self.node = relay.node
+        self.port = port
+
+    def a3(self, *arguments: str) -> subprocess.CompletedProcess[str]:
+        command = [program(), *arguments, "--host", f"127.0.0.1:{self.port}"]
+        return subprocess.run(command, capture_output=True, text=True, timeout=300, check=False)
+
+    def a3_with_cut(self, *arguments: str) -> subprocess.CompletedProcess[str]:
+        self.relay.cuts_next = True
+        done = self.a3(*arguments)
+        assert not self.relay.cuts_next, f"no response was long enough to be cut: {done}"
+        return done
+
+
+@pytest.fixture(params=proxies.PROGRAMS)
+def default_proxy(request: pytest.FixtureRequest, tmp_path: pathlib.Path) -> Iterator[DefaultProxy]:
+    proxies.install(request.param)
+    with Network(), Cluster(1, rf=1, REQUEST_TIMEOUT="10s") as cluster, Relay(cluster.nodes[0]) as relay:
+        threading.Thread(target=relay.serve_forever, daemon=True).start()
+        with proxies.before(request.param, relay.server_address[1], tmp_path) as port:
+            yield DefaultProxy(relay, port)
+        relay.shutdown()
+
+
+def test_copies(default_proxy: DefaultProxy, tmp_path: pathlib.Path) -> None:
+    """If a node's response ends early, an export or a backup is either complete, or fails and leaves the previous file."""
+    node = default_proxy.node
+    store_many([node.http], KEYS, threads=1)
+    # Caddy asks the node to compress its responses, so only random values make them long.
+    assert all(node.put(f"random/{number}", os.urandom(CUT_AFTER_BYTES // 2)).ok for number in range(4))
+    check(node.put("=formula", b"\xff\0", ttl="1h").ok and node.put('a,"b"', b"c\r\n", {"Content-Type": "text/plain"}).ok, "keys are stored")
+
+    for extension in ("csv", "ndjson"):
+        file = tmp_path / f"all.{extension}"
+        expected = node.ask("GET", f"/export?format={extension}", timeout=60).body
+        done = default_proxy.a3("export", str(file))
+        check(done.returncode == 0 and file.read_bytes() == expected, f"{file.name} is what the node exports: {done.stderr.strip()}")
+        done = default_proxy.a3_with_cut("export", str(file))
+        check(done.returncode != 0 and file.read_bytes() == expected, f"a cut export fails and leaves {file.name}: {done.stderr.strip()}")
+
+    done = default_proxy.a3_with_cut("backup", "--cluster", str(tmp_path / "backups"), "-o", "json")
+    check(done.returncode == 0, f"a cluster backup retries a part that was cut {done.stderr}".rstrip())
+    part = pathlib.Path(json.loads(done.stdout)["folder"], "keys-000001.ndjson")
+    check(part.read_bytes() == (tmp_path / "all.ndjson").read_bytes(), "it has every key")
+
+    file = tmp_path / "n1.db"
+    check(default_proxy.a3("backup", "--node", str(file)).returncode == 0, "a node backup succeeds")
+    previous = file.read_bytes()
+    done = default_proxy.a3_with_cut("backup", "--node", str(file))
+    check(done.returncode != 0 and file.read_bytes() == previous, f"a cut one fails and leaves the file: {done.stderr.strip()}")
+
+
+def test_slashes(default_proxy: DefaultProxy) -> None:
+    """Keys with slashes work. A proxy may reject a key that looks like an unusual path, but never changes it."""
+    node = default_proxy.node
+    stored = []
+    for key in ("a/b", "a/b/", "a/.b/c d%2F?;#", "a//b", "a/../b", "/a"):
+        done = default_proxy.a3("put", key, key)
+        if done.returncode != 0 and key in ("a//b", "a/../b", "/a"):
+            check("AllowEncodedSlashes" in done.stderr, f"the error for {key} names the proxy's setting")
+            continue
+        check(done.returncode == 0 and default_proxy.a3("get", key).stdout == key, f"{key} is stored and read {done.stderr}".rstrip())
+        stored.append(key)
+
+    check([item["key"] for item in node.ask("GET", "/kv").json()["items"]] == sorted(stored), "the node has exactly these keys")
+    check(default_proxy.a3("get", "a/absent").returncode == 3, "a missing key is reported as missing")
