@@ -216,7 +216,8 @@ settings! {
          reaches its port can read and write all data. It has no effect if CLUSTER_CA is set.";
 
     HTTP_INSECURE: SettingKind::Switch, SettingDefault::Text("false"),
-        "Allows REST requests without TLS or an access token even when CLUSTER_CA is set.";
+        "Allows REST requests without TLS or an access token even when CLUSTER_CA is set. \
+         Without CLUSTER_CA, it lets a node that was secured start with security turned off.";
 
     TLS_CERT: SettingKind::Path, SettingDefault::Derived("none"),
         "PEM file containing an HTTPS certificate and its chain. The node presents this \

@@ -113,6 +113,7 @@ mod tests {
             program: "0.1.0".into(),
             schema: 6,
             rows: BackupRows::default(),
+            secured: false,
         };
 
         assert_eq!(

@@ -5,6 +5,7 @@ use std::{fs, io};
 
 use a3_types::AccessToken;
 
+use super::plan::node_data_dir;
 use crate::toolkit::CliError;
 use crate::toolkit::ca_file::{create, write_private};
 use crate::toolkit::client::credentials::{self, DEV_CA_FILE};
@@ -31,11 +32,19 @@ impl DevSecurity {
     /// This process then uses the cluster's credentials for its own requests.
     ///
     /// # Errors
-    /// Fails if the files cannot be written.
+    /// Fails if the files cannot be written, or if a secured cluster has lost its CA file.
     pub(super) fn prepare(dir: &Path, enable: bool) -> Result<Option<Self>, CliError> {
         let file = dir.join(DEV_CA_FILE);
         if enable && !file.exists() {
             create(&file)?;
+        }
+        // The nodes would refuse to start, but their advice does not apply to `a3 dev`.
+        if !file.exists() && a3_storage::is_secured(&node_data_dir(dir, 1)).unwrap_or(false) {
+            return Err(CliError::Configuration(format!(
+                "this cluster is secured, but {} is missing; put it back, or add --secure to \
+                 create a new CA",
+                file.display()
+            )));
         }
         credentials::use_dev_cluster(dir);
         let Some(ca) = credentials::cluster_ca()? else { return Ok(None) };

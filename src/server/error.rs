@@ -14,7 +14,7 @@ pub enum ServeError {
     /// The data directory cannot be used with these settings.
     #[error(transparent)]
     Open(#[from] OpenError),
-    /// The CA file or a certificate file is unusable.
+    /// The CA file or a certificate file is unusable, or a secured node lacks its CA.
     #[error("{0}")]
     Security(String),
     #[error("cannot listen on {address} ({service}): {source}")]

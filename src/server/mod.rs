@@ -58,7 +58,7 @@ pub use dev_hooks::DevHooks;
 pub use error::ServeError;
 pub use faults::InjectedFaults;
 use options::{http_options, mesh_options, node_options, storage_options};
-use security::SecurityFiles;
+use security::{SecurityFiles, check_stays_secured, record_whether_secured};
 
 /// How long the store may take to close after a second stop request.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -89,12 +89,14 @@ pub async fn serve(config: Config, dev: Option<DevHooks>) -> Result<ShutdownReas
     let entropy: Arc<dyn Entropy> = Arc::new(SystemEntropy::default());
     let clock = dev.clock();
     let security = SecurityFiles::load(&config).map_err(ServeError::Security)?;
+    check_stays_secured(&config)?;
     let memory = memory::memory_plan(&config);
     let store = SqliteStore::open(storage_options(&config, memory), clock.clone(), &*entropy)?;
     dev.attach_store(&store);
 
     let http_listener = listen("REST", config.http_listen()).await?;
     let mesh_listener = listen("mesh", config.mesh_listen()).await?;
+    record_whether_secured(&config)?;
     mesh::Resolver::shared().look_up_seeds(&config.seeds).await;
 
     let tasks = Tasks::default();

@@ -1,5 +1,8 @@
 //! Loads the cluster CA and the operator's certificate before the node starts, and reloads the
 //! certificate while it runs.
+//!
+//! A node that has run with a CA does not start without one, unless `HTTP_INSECURE` is set. Other
+//! settings that open a port are not consent, because Compose and the chart set them by default.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
@@ -9,14 +12,13 @@ use std::time::Duration;
 use a3_node::Node;
 use a3_ports::{Clock as _, Spawn, metrics};
 
+use super::ServeError;
 use crate::config::Config;
 use crate::security::{CaError, ClusterCa, OperatorCertificate};
 use crate::system::SystemClock;
 
 /// How often `TLS_CERT` and `TLS_KEY` are reloaded.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
-/// A file in the data directory that lists the CAs in use when the node last became ready.
-const CA_IDS_FILE: &str = "ca-ids";
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The permission bit that makes a file world-readable.
 const WORLD_READABLE: u32 = 0o004;
@@ -67,6 +69,31 @@ impl SecurityFiles {
     }
 }
 
+/// Refuses to serve a secured node's data without a CA, unless the operator has asked for that.
+pub(super) fn check_stays_secured(config: &Config) -> Result<(), ServeError> {
+    let may_start = config.cluster_ca.is_some() || config.http_insecure;
+    if may_start || !a3_storage::is_secured(&config.data_dir)? {
+        return Ok(());
+    }
+
+    Err(ServeError::Security(format!(
+        "{} holds the data of a secured node, but CLUSTER_CA is not set, so no request would need \
+         an access token. Start the node with its previous settings. To turn security off on \
+         purpose, start it once with HTTP_INSECURE=true",
+        config.data_dir.display()
+    )))
+}
+
+/// Records in the data directory whether the node is secured. The store must be open, so that this
+/// process holds the directory's lock.
+pub(super) fn record_whether_secured(config: &Config) -> Result<(), ServeError> {
+    let has_ca = config.cluster_ca.is_some();
+    if !has_ca && a3_storage::is_secured(&config.data_dir)? {
+        tracing::warn!("turning security off, because HTTP_INSECURE is set and CLUSTER_CA is not");
+    }
+    Ok(a3_storage::set_secured(&config.data_dir, has_ca)?)
+}
+
 pub(super) fn describe_ca_error(config: &Config, error: &CaError) -> String {
     let path = config.cluster_ca.clone().unwrap_or_default();
     format!("CLUSTER_CA is {}, but {error}", path.display())
@@ -90,7 +117,7 @@ fn load_ca(path: &Path) -> Result<ClusterCa, CaError> {
 /// happens in a correct rotation. The node starts anyway, because the operator may have lost the
 /// old file and replaced it on purpose.
 async fn check_ca_rotation(ids: Vec<String>, data_dir: PathBuf, node: Arc<Node>) {
-    let path = data_dir.join(CA_IDS_FILE);
+    let path = a3_storage::ca_ids_path(&data_dir);
     let current_ids = ids.join(" ");
     let previous_ids = tokio::fs::read_to_string(&path).await.unwrap_or_default();
     if previous_ids == current_ids {

@@ -64,8 +64,8 @@ pub use database::open_error::OpenError;
 pub use engine::Engine;
 pub use startup::Options;
 pub use startup::data_dir::{
-    DatabaseProblem, accept_loss, can_restore_log, find_problem, forget_cluster, pending_problem,
-    read_identity,
+    DatabaseProblem, accept_loss, ca_ids_path, can_restore_log, find_problem, forget_cluster,
+    is_secured, pending_problem, read_identity, set_secured,
 };
 pub use store::SqliteStore;
 

@@ -20,6 +20,9 @@ pub struct BackupMetadata {
     /// The version of the database schema.
     pub schema: u32,
     pub rows: BackupRows,
+    /// Whether the node had a CA, in which case a node that is restored from the backup needs one.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub secured: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

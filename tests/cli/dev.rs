@@ -237,6 +237,13 @@ fn secured_cluster_stays_secured_and_is_used_with_its_files() {
         let mode = temporary.path().join(secret).metadata().unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600, "{secret}");
     }
+
+    std::fs::remove_file(temporary.path().join("cluster.pem")).unwrap();
+    let ports = [format!("--base-port={port}"), format!("--mesh-base-port={}", port + 8)];
+    let (code, _, stderr) =
+        run(&["dev", "--dir", dir, &ports[0], &ports[1], "--", "/usr/bin/true"]);
+    assert_eq!(code, 78, "{stderr}");
+    assert!(stderr.contains("cluster.pem is missing"), "{stderr}");
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! TLS between nodes, and between a node and its clients.
 
+use std::path::Path;
 use std::process::{Command, Output};
 use std::sync::Arc;
 use std::time::Duration;
@@ -278,4 +279,80 @@ async fn open_cluster_gets_tls_node_by_node_under_load() {
     open.logged("the peer requires TLS").await;
     assert_ne!(open.request("GET", "/readyz", "").await.status, 200);
     cluster.nodes[1].logged("refused a connection from 127.0.0.1").await;
+}
+
+/// Starts a node with a new CA, and returns it with the CA's file.
+async fn secured_node(dir: &Path) -> (Node, String) {
+    let ca = dir.join("cluster.pem").display().to_string();
+    assert!(create_ca(&ca).status.success());
+
+    let mut node = Node::new(1, dir.join("node1"), &[("CLUSTER_CA", ca.clone())]);
+    node.start();
+    node.ready().await;
+    (node, ca)
+}
+
+#[tokio::test]
+async fn secured_node_starts_without_its_ca_only_after_consent() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut node, _) = secured_node(dir.path()).await;
+    node.kill().await;
+
+    node.unset("CLUSTER_CA");
+    node.set("MESH_INSECURE", "true".to_owned());
+    node.set("HTTP_OPEN", "true".to_owned());
+    node.start();
+    assert_eq!(node.wait_for_exit().await, 78);
+    node.logged("holds the data of a secured node").await;
+
+    for consent in ["true", "false"] {
+        node.set("HTTP_INSECURE", consent.to_owned());
+        node.start();
+        node.ready().await;
+        assert_eq!(node.request("GET", "/kv/name", "").await.status, 404);
+        node.kill().await;
+    }
+}
+
+#[tokio::test]
+async fn node_is_marked_as_secured_before_it_is_ready() {
+    let dir = tempfile::tempdir().unwrap();
+    let ca = dir.path().join("cluster.pem").display().to_string();
+    assert!(create_ca(&ca).status.success());
+    let mut node = Node::new(1, dir.path().join("node1"), &[("CLUSTER_CA", ca)]);
+    node.set("CLUSTER_SIZE", "3".to_owned());
+    node.set("SEEDS", node.mesh.clone());
+    node.start();
+    eventually("the node responds", async || {
+        (node.request("GET", "/livez", "").await.status == 200).then_some(())
+    })
+    .await;
+    node.kill().await;
+
+    node.unset("CLUSTER_CA");
+    node.start();
+
+    assert_eq!(node.wait_for_exit().await, 78);
+}
+
+#[tokio::test]
+async fn node_restored_from_a_secured_backup_needs_its_ca() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut node, ca) = secured_node(dir.path()).await;
+    let file = dir.path().join("n1.db").display().to_string();
+    let backup = a3(&["backup", "--node", &file, "--host", &node.http], &[("CLUSTER_CA", &ca)]);
+    assert!(backup.status.success(), "{backup:?}");
+    node.kill().await;
+    std::fs::remove_dir_all(&node.dir).unwrap();
+
+    let restored = a3(&["restore", &file, "--data-dir", node.dir.to_str().unwrap()], &[]);
+    assert!(text(&restored.stdout).contains("CLUSTER_CA="), "{restored:?}");
+
+    node.unset("CLUSTER_CA");
+    node.start();
+    assert_eq!(node.wait_for_exit().await, 78);
+
+    node.set("CLUSTER_CA", ca);
+    node.start();
+    node.ready().await;
 }

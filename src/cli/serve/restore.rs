@@ -65,6 +65,7 @@ impl Restore {
             http_address: config.http_address(),
             now_ms: SystemClock.wall_ms(),
             features_max: config.features_max,
+            has_ca: config.cluster_ca.is_some(),
         };
         let restored = a3_storage::restore(&options, &SystemEntropy::default())?;
 
@@ -103,10 +104,11 @@ fn explain_missing_cluster_backup(path: &Path) -> String {
 }
 
 fn summary(options: &RestoreOptions, restored: &RestoreSummary) -> String {
-    let RestoreSummary { about, instance, members, rebuilding } = restored;
+    let RestoreSummary { about, instance, members, rebuilding, secured } = restored;
     let node = about.node;
     let dir = options.data_dir.display();
     let old_instance = about.instance;
+    let ca = if *secured { "CLUSTER_CA=FILE " } else { "" };
 
     let next_steps = if *rebuilding && *members == 2 {
         // With two members, the surviving one is not a majority and cannot admit the new instance.
@@ -133,7 +135,7 @@ fn summary(options: &RestoreOptions, restored: &RestoreSummary) -> String {
     format!(
         "{dir}: {node} of cluster {}, {}, as a new instance {instance}\n{next_steps}\n\n\
          Start the node with its previous settings:\n  \
-         NODE_NUM={} DATA_DIR={dir} a3 serve",
+         {ca}NODE_NUM={} DATA_DIR={dir} a3 serve",
         about.cluster,
         pluralize(about.rows.records, "record"),
         node.0
@@ -172,6 +174,7 @@ mod tests {
                 http_address: String::new(),
                 now_ms: 0,
                 features_max: None,
+                has_ca: false,
             };
             let about = BackupMetadata {
                 node: NodeNum(1),
@@ -182,9 +185,13 @@ mod tests {
                 program: String::new(),
                 schema: 6,
                 rows: BackupRows { records: 1, registers: 0, hints: 0 },
+                secured: false,
             };
             let instance = InstanceId(Uuid::from_u128(3));
-            summary(&options, &RestoreSummary { about, instance, members, rebuilding })
+            summary(
+                &options,
+                &RestoreSummary { about, instance, members, rebuilding, secured: false },
+            )
         };
 
         assert!(summary_for(3, true).contains("the others will admit the new one"));

@@ -76,6 +76,7 @@ pub(crate) struct BackupSource {
     /// The path for the temporary copy, inside the data directory.
     pub(crate) copy_path: PathBuf,
     pub(crate) identity: Identity,
+    pub(crate) is_secured: bool,
 }
 
 impl Backups {
@@ -434,6 +435,7 @@ impl BackupJob {
             program: env!("CARGO_PKG_VERSION").to_owned(),
             schema: SCHEMA_VERSION,
             rows,
+            secured: self.source.is_secured,
         })
     }
 

@@ -32,6 +32,7 @@
 //! - The expiry and tombstone lists have no checksums, so they are rebuilt from the records.
 //! - When root restores into another user's directory, that user becomes the owner of the new
 //!   files.
+//! - The directory is marked as secured if the backup is, or if the node's settings include a CA.
 //! - The directory contains a `restoring` marker until everything is on disk. While it exists, no
 //!   node starts, and another restore starts over.
 
@@ -59,7 +60,9 @@ use crate::database::files::sync_directory;
 use crate::database::migrations::{self, MigrationError};
 use crate::database::schema::{self, SCHEMA_VERSION};
 use crate::engine::expiry;
-use crate::startup::data_dir::{DATABASE_FILE, DataDir, LOCK_FILE, RESTORE_MARKER_FILE};
+use crate::startup::data_dir::{
+    CA_IDS_FILE, DATABASE_FILE, DataDir, LOCK_FILE, RESTORE_MARKER_FILE, set_secured,
+};
 use crate::startup::page_check;
 use crate::startup::renewal::{RetainedData, delete_promises};
 use crate::tables::singletons;
@@ -83,6 +86,8 @@ pub struct RestoreOptions {
     pub now_ms: u64,
     /// The highest feature level that restoring a single-node cluster may enable.
     pub features_max: Option<FeatureLevel>,
+    /// Whether the node's settings include a CA. Backups of releases up to 0.13.0 do not record it.
+    pub has_ca: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -94,6 +99,8 @@ pub struct RestoreSummary {
     pub members: usize,
     /// Whether the node must be rebuilt from other members before it can serve requests.
     pub rebuilding: bool,
+    /// Whether the node needs a CA to start.
+    pub secured: bool,
 }
 
 /// Why a backup was not restored.
@@ -175,6 +182,7 @@ pub fn restore(
         }
     };
 
+    set_secured(data_dir, restored.secured)?;
     dir.save_identity(&identity).map_err(io_error(data_dir))?;
     change_owner(data_dir)?;
     File::open(&database).and_then(|file| file.sync_all()).map_err(io_error(&database))?;
@@ -245,9 +253,9 @@ fn new_owner(dir: FileOwner, file: FileOwner) -> Option<FileOwner> {
     (file.uid == 0 && dir.uid != 0).then_some(dir)
 }
 
-/// Whether this is one of the database or identity files that a restore creates.
+/// Whether this is one of the files that a restore creates.
 fn is_restored_file(name: &str) -> bool {
-    name.starts_with(DATABASE_FILE) || name.starts_with("identity")
+    name.starts_with(DATABASE_FILE) || name.starts_with("identity") || name == CA_IDS_FILE
 }
 
 /// Checks that the directory is empty, or else clears out the remains of an unfinished restore.
@@ -425,6 +433,7 @@ impl Restore<'_> {
         Ok((
             RestoreSummary {
                 members: topology.members.len(),
+                secured: metadata.secured || self.options.has_ca,
                 about: metadata,
                 instance,
                 rebuilding,

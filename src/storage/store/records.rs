@@ -161,6 +161,7 @@ impl RecordStore for SqliteStore {
             file: Arc::clone(file),
             copy_path: dir.backup_path(),
             identity: NodeStateStore::identity(self),
+            is_secured: dir.is_secured(),
         };
         self.backups.start(source, &self.status)
     }

@@ -112,6 +112,7 @@ impl BackupFile {
             http_address: "127.0.0.1:8009".into(),
             now_ms: 0,
             features_max: None,
+            has_ca: false,
         };
         Self { dir, options }
     }

@@ -125,7 +125,7 @@ def test_replaced_ca() -> None:
         wrong = cluster.secure("wrong.pem")
         environment = {**os.environ, "CLUSTER_CA": str(cluster.start_for_load(is_secured=True))}
         first, _, last = cluster.nodes
-        wait_until("the node remembers its CA", pathlib.Path(last.data, "ca-ids").exists, 30)
+        wait_until("the node remembers its CA", pathlib.Path(last.data, "ca-ids").read_text, 30)
         last.stop()
         last.start(CLUSTER_CA=wrong)
         wait_until(

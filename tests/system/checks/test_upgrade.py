@@ -98,7 +98,8 @@ def test_secured(release: Release) -> None:
             check("is not the CA" not in pathlib.Path(first.log).read_text(), "no step of the rotation is logged as a CA mismatch")
             restart_all("all nodes accept clients without a token again", new, **insecure)
             Client.token = None
-            restart_all("the cluster is open again")
+            restart_all("the cluster is open again", HTTP_INSECURE="true")
+            restart_all("the cluster stays open without HTTP_INSECURE")
         traffic.prove()
 
 

@@ -15,7 +15,7 @@
 //! a3.db-wal.other-<ms> a log that was not applied to the database; never read, never deleted
 //! a3.db.damaged-<ms>   a database that was set aside, with its -wal; never read, never deleted
 //! a3.db.left[-<n>]     a database from before the node left its cluster; never read, never deleted
-//! ca-ids               the CAs that the node trusted when it was last ready; written by the server
+//! ca-ids               marks a secured node, and lists the CAs that it trusted when last ready
 //! ```
 //!
 //! Invariants:
@@ -32,6 +32,7 @@
 mod file_mark;
 mod log_link;
 mod problem;
+mod secured;
 mod succession;
 
 use std::fs::{self, File, OpenOptions, Permissions, TryLockError};
@@ -51,6 +52,8 @@ use crate::database::files::{is_non_empty, sync_directory};
 use crate::{OpenError, disk_space};
 pub(crate) use file_mark::FileMarkNote;
 pub use problem::{DatabaseProblem, accept_loss, can_restore_log, find_problem};
+pub(crate) use secured::CA_IDS_FILE;
+pub use secured::{ca_ids_path, is_secured, set_secured};
 use succession::Successor;
 pub use succession::pending_problem;
 
@@ -262,6 +265,11 @@ impl DataDir {
 
     pub(crate) fn backup_path(&self) -> PathBuf {
         self.path.join(BACKUP_FILE)
+    }
+
+    /// Whether the directory is marked as secured. If the mark cannot be read, it is assumed.
+    pub(crate) fn is_secured(&self) -> bool {
+        is_secured(&self.path).unwrap_or(true)
     }
 
     pub(super) fn last_run(&self) -> LastRun {
