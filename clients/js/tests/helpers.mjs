@@ -35,12 +35,14 @@ export async function checkSession(store, id) {
   await call("set", id, lasting(1));
   await call("touch", id, { ...lasting(60), user: "stale" });
   assert.equal((await call("get", id)).user, "ada");
-  assert.ok((await store.get(`sessions/${id}`)).expiresAt > lasting(30).cookie.expires);
+  const entries = await store.getMany([`sessions/${id}`, `sessions/${id}/copy`]);
+  assert.ok([...entries.values()].some(({ expiresAt }) => expiresAt > lasting(30).cookie.expires));
   assert.ok(id in await call("all"));
   await call("destroy", id);
   await call("set", id, lasting(1));
   await call("touch", id, lasting(1));
   assert.equal(await store.exists(`sessions/${id}`), false);
+  assert.equal(await store.exists(`sessions/${id}/copy`), false);
   await store.putJson(`sessions/${id}`, lasting(1)); // A process has died while it saved.
   assert.equal(await call("get", id), null);
   assert.ok(!(id in await call("all")));
