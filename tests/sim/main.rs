@@ -60,6 +60,7 @@ mod tokens;
 mod trace;
 mod violation;
 mod watch;
+mod watch_restarts;
 mod world;
 
 use std::ops::Range;
@@ -229,6 +230,7 @@ async fn simulate(world: &Arc<World>) -> Verdict {
     tokens::wait_for_agreement(world, &tokens).await?;
     if has_watches(world) {
         streams::run(world).await?;
+        watch_restarts::run(world).await?;
     }
     run_phases_with_own_keys(world, clocks_corrected_at).await
 }

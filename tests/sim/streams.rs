@@ -34,7 +34,7 @@ pub(crate) struct Stream {
     pub(crate) changes: Vec<(Instant, Key, Version)>,
 }
 
-pub(crate) struct StrictWrite {
+pub(crate) struct QuorumWrite {
     pub(crate) started_at: Instant,
     pub(crate) acknowledged: Instant,
     pub(crate) key: Key,
@@ -111,7 +111,7 @@ async fn write(
     machine: &Machine,
     from: Instant,
     random: &SimRng,
-) -> Vec<StrictWrite> {
+) -> Vec<QuorumWrite> {
     sleep_until(from).await;
     let index = world.machines.iter().position(|other| other.socket == machine.socket).unwrap();
     let key = random.pick(world.keys());
@@ -125,10 +125,8 @@ async fn write(
         };
         let request = Request::plain(key.clone(), Level::Quorum, action);
         let started_at = Instant::now();
-        if let Response::Wrote(receipt) = send_recorded(world, CLIENT, index, request).await
-            && receipt.strict
-        {
-            writes.push(StrictWrite {
+        if let Response::Wrote(receipt) = send_recorded(world, CLIENT, index, request).await {
+            writes.push(QuorumWrite {
                 started_at,
                 acknowledged: Instant::now(),
                 key: key.clone(),

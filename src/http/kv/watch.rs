@@ -86,13 +86,13 @@ const CURSOR: ParameterKind<Cursor> = ParameterKind::new(
 /// key and its new version; to get the value, send a long poll with the previous ETag, because a
 /// plain read can still return the old one. To try it, run `curl -N localhost:8001/watch`.
 ///
-/// The watch is active as soon as the response starts. For every subsequent write that returns
-/// `strict: true`, it reports either that write or a later version of the same key. Events may be
+/// The watch is active as soon as the response starts. For every subsequent write that succeeds at
+/// `quorum` or above, it reports either that write or a later version of the same key. Events may be
 /// duplicated, and may arrive out of order if a node was unreachable or the client was slow, so
 /// compare versions before acting on them.
 ///
-/// Successful writes that are not strict are also reported, unless the nodes that stored them
-/// restart first. Failed writes may be reported as well.
+/// Writes at `one` are also reported, unless the nodes that stored them restart first. Failed writes
+/// may be reported as well.
 ///
 /// Each event's `id` is a cursor. To resume without missing changes, send it to any node in the
 /// `cursor` parameter or the `Last-Event-ID` header (`EventSource` does this automatically). Each

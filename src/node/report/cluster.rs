@@ -117,6 +117,8 @@ impl Node {
             placements().filter(|p| !can_serve_writes(p, timely_ability)).count();
         let slots_without_conditions =
             placements().filter(|p| !can_serve_conditional_writes(p, timely_ability)).count();
+        let slots_uncovered =
+            placements().filter(|p| !p.established_group().overlaps_every_quorum(serves)).count();
 
         let health = if slots.fully_available == Slot::COUNT && health_view.degraded().is_empty() {
             ClusterHealth::Healthy
@@ -135,7 +137,7 @@ impl Node {
             slots_unavailable: slots.unavailable,
             slots_without_replicas: placements().filter(|p| !p.meets(Level::One, serves)).count(),
             slots_total: Slot::COUNT,
-            slots_uncovered: placements().filter(|p| !p.overlaps_every_majority(serves)).count(),
+            slots_uncovered,
             needs_recovery: recovery::is_needed_if_members_lost(ring.topology(), &down, &not_ready),
             can_shrink: rf > 1 && live_owners >= rf,
             members_down: down,

@@ -1,5 +1,5 @@
-//! Reads the members' change logs. A reader long-polls every member that stores watched keys for
-//! the changes after its last position in that member's log.
+//! Reads the members' change logs. A reader long-polls every member of the watched keys' groups
+//! for the changes after its last position in that member's log.
 //!
 //! Invariants:
 //! - A reader requests one page at a time from each member, and stops requesting while nobody

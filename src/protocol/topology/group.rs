@@ -16,7 +16,7 @@
 //! The fallback lets one more node fail without enlarging the quorum. A healthy request therefore
 //! needs no more replies than a majority of the home replicas.
 
-use a3_types::{Level, NodeNum, Topology};
+use a3_types::{Level, NodeNum, Topology, majority};
 
 /// The nodes that count toward a quorum of one slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,6 +27,21 @@ pub struct Group<'a> {
 }
 
 impl Group<'_> {
+    /// Returns the home replicas, followed by the fallback.
+    pub fn members(self) -> impl Iterator<Item = NodeNum> {
+        self.homes.iter().copied().chain(self.fallback)
+    }
+
+    pub fn contains(self, node: NodeNum) -> bool {
+        self.members().any(|member| member == node)
+    }
+
+    /// Whether these nodes overlap every quorum (R + W > N), so that each acknowledged write has
+    /// reached one of them. That is the case if the other nodes are too few for a quorum.
+    pub fn overlaps_every_quorum(self, counts: impl Fn(NodeNum) -> bool) -> bool {
+        self.members().filter(|node| !counts(*node)).count() < majority(self.homes.len())
+    }
+
     /// Returns how many replies the level needs besides those of the home replicas that count.
     pub fn shortfall(&self, level: Level, counts: impl Fn(NodeNum) -> bool) -> usize {
         let homes = self.homes.iter().filter(|node| counts(**node)).count();

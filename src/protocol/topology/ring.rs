@@ -48,7 +48,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use a3_types::{Epoch, Key, Level, NodeNum, Slot, Token, TokenSeed, Topology, majority};
+use a3_types::{Epoch, Key, Level, NodeNum, Slot, Token, TokenSeed, Topology};
 use smallvec::SmallVec;
 
 use super::change;
@@ -269,13 +269,11 @@ impl Placement {
         self.meets_with(Level::Quorum, home_counts, fallbacks)
     }
 
-    /// Whether these nodes overlap every majority of the home replicas (R + W > N), and so have
-    /// seen every strict write. With two replicas, either one is enough.
-    pub fn overlaps_every_majority(&self, counts: impl Fn(NodeNum) -> bool) -> bool {
-        // While the slot moves, only its old replicas have the earlier writes.
-        self.write_sets.first().is_some_and(|set| {
-            set.iter().filter(|node| counts(**node)).count() + majority(set.len()) > set.len()
-        })
+    /// Returns the group that has a quorum of every acknowledged write. During a change, this is
+    /// the old one, because the new one lacks the earlier writes.
+    pub fn established_group(&self) -> Group<'_> {
+        let homes = self.write_sets.first().map_or(&[][..], WriteSet::as_slice);
+        Group { homes, fallback: self.previous_group_fallback }
     }
 
     /// Returns how long too many nodes have been down for a request at this level to succeed.

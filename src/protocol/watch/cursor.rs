@@ -12,6 +12,8 @@ const FORMAT_VERSION: u8 = 1;
 const HEADER_BYTES: usize = 1 + 4 + 8;
 /// Each entry consists of a node number and a position in that node's log.
 const ENTRY_BYTES: usize = 2 + 8 + 8;
+/// Encodes a member of [`Cursor::gaps`]. No log ever reaches this position.
+const GAP: LogPosition = LogPosition { boot: 0, seq: u64::MAX };
 
 /// The point up to which a watch has reported all changes. It holds a position in each log that the
 /// watch has followed without a gap.
@@ -22,6 +24,9 @@ pub struct Cursor {
     pub epoch: Epoch,
     /// Log positions, sorted by node.
     pub places: Vec<(NodeNum, LogPosition)>,
+    /// The fallbacks that own no slot and whose logs have a gap, sorted. Leaving them out would be
+    /// ambiguous, because 0.13.0 does not follow such members at all.
+    pub gaps: Vec<NodeNum>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -29,21 +34,29 @@ pub struct Cursor {
 pub struct CursorError;
 
 impl Cursor {
+    pub fn position(&self, node: NodeNum) -> Option<LogPosition> {
+        self.places.iter().find(|(member, _)| *member == node).map(|(_, position)| *position)
+    }
+
     /// Whether this cursor has reached or passed every log position in `other`.
     pub fn has_passed(&self, other: &Self) -> bool {
         other.places.iter().all(|(node, theirs)| {
-            let ours = self.places.iter().find(|(member, _)| member == node);
-            ours.is_some_and(|(_, ours)| ours.boot == theirs.boot && ours.seq >= theirs.seq)
+            self.position(*node)
+                .is_some_and(|ours| ours.boot == theirs.boot && ours.seq >= theirs.seq)
         })
     }
 
     pub fn to_bytes(&self) -> Vec<u8> {
-        let mut bytes = Vec::with_capacity(HEADER_BYTES + self.places.len() * ENTRY_BYTES);
+        let mut entries = self.places.clone();
+        entries.extend(self.gaps.iter().map(|node| (*node, GAP)));
+        entries.sort_unstable();
+
+        let mut bytes = Vec::with_capacity(HEADER_BYTES + entries.len() * ENTRY_BYTES);
         bytes.push(FORMAT_VERSION);
         bytes.extend(self.cluster.to_be_bytes());
         bytes.extend(self.epoch.0.to_be_bytes());
 
-        for (node, position) in &self.places {
+        for (node, position) in entries {
             bytes.extend(node.0.to_be_bytes());
             bytes.extend(position.boot.to_be_bytes());
             bytes.extend(position.seq.to_be_bytes());
@@ -75,7 +88,8 @@ impl Cursor {
             return Err(CursorError);
         }
 
-        Ok(Self { cluster, epoch, places })
+        let gaps = places.extract_if(.., |(_, at)| *at == GAP).map(|(node, _)| node).collect();
+        Ok(Self { cluster, epoch, places, gaps })
     }
 }
 
@@ -91,12 +105,14 @@ mod tests {
             cluster: u32,
             epoch: u64,
             places in prop::collection::btree_map(any::<u16>(), any::<(u64, u64)>(), 0..5),
+            gap: u16,
         ) {
             let places = places
                 .into_iter()
+                .filter(|(node, _)| *node != gap)
                 .map(|(node, (boot, seq))| (NodeNum(node), LogPosition { boot, seq }))
                 .collect();
-            let cursor = Cursor { cluster, epoch: Epoch(epoch), places };
+            let cursor = Cursor { cluster, epoch: Epoch(epoch), places, gaps: vec![NodeNum(gap)] };
             let bytes = cursor.to_bytes();
 
             prop_assert_eq!(Cursor::from_bytes(&bytes[..bytes.len() - 1]), Err(CursorError));
@@ -112,7 +128,8 @@ mod tests {
         ) {
             let position = LogPosition { boot: 1, seq: 2 };
             let places = (1..=members).map(|node| (NodeNum(node), position)).collect();
-            let mut bytes = Cursor { cluster: 3, epoch: Epoch(4), places }.to_bytes();
+            let cursor = Cursor { cluster: 3, epoch: Epoch(4), places, gaps: Vec::new() };
+            let mut bytes = cursor.to_bytes();
             for (index, byte) in damage {
                 *index.get_mut(&mut bytes) = byte;
             }

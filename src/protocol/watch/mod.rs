@@ -1,27 +1,26 @@
 //! Merges the change logs of all replicas into a single stream without gaps.
 //!
 //! Each replica keeps its latest changes in a log, which is lost when it restarts. The state
-//! machine follows the logs of the members that own the watched slots. It reports a version of a
-//! key if it is newer than the last one that it reported.
+//! machine follows the logs of the watched slots' [groups](super::topology::group). It reports a
+//! version of a key if it is newer than the last one that it reported.
 //!
-//! **Guarantee.** If a write starts after the watch does, and a majority of the home replicas
-//! acknowledge it, the watch reports that version of the key or a later one. If it cannot, it ends
-//! with [`WatchGone`]. A watch that resumes from a cursor reports every such write that was not
-//! reported before the cursor.
+//! **Guarantee.** If a write starts after the watch does, and a quorum acknowledges it, the watch
+//! reports that version of the key or a later one. If it cannot, it ends with [`WatchGone`]. A watch
+//! that resumes from a cursor reports every such write that was not reported before the cursor.
 //!
-//! Such a write is in the logs of a majority of the key's home replicas. A slot is *covered* while
-//! the watch follows enough logs without a gap to overlap every majority, for example two out of
-//! three. A watch ends as soon as one of its slots is no longer covered.
+//! Such a write is in the logs of a majority of the key's group, because a fallback logs its hints.
+//! A slot is *covered* while the watch follows enough logs without a gap to overlap every majority,
+//! for example two out of three. A watch ends as soon as one of its slots is no longer covered.
 //!
-//! **Weaker writes.** A write at level `one` or with a sloppy quorum may reach fewer replicas. It
-//! appears in their logs, and in those of replicas that receive it later through handoff or repair.
-//! A watch can miss it silently only after two restarts. First, the only replica with the write
-//! restarts. Then, once that replica counts toward coverage again, the next one to receive the
-//! write also restarts before the watch has read it.
+//! **Weaker writes.** A write at level `one` may reach a single node. It appears in that node's log,
+//! and in those of replicas that receive it later through handoff or repair. A watch can miss it
+//! silently only after two restarts. First, the only node with the write restarts. Then, once that
+//! node counts toward coverage again, the next one to receive the write also restarts before the
+//! watch has read it.
 //!
 //! **Restarts.** A restarted member is followed from the end of its new log. Its old log may have
 //! held changes that the watch never saw, so the member counts toward coverage again only after the
-//! slot's other home replicas have reported all of their changes. They must be polled at least
+//! rest of the slot's group has reported all of its changes. Those members must be polled at least
 //! [`WRITE_IN_FLIGHT_MS`] after the restart was noticed, because a write may still be on its way to
 //! them.
 //!
@@ -29,15 +28,15 @@
 //! coverage. When it returns, its log either continues or turns out to be lost. However, it reports
 //! nothing in the meantime, so the watch runs only while the remaining members cover every slot.
 //!
-//! **Topology changes.** A moving slot has two write sets, and only the old one counts toward
-//! coverage. Every acknowledged write reaches a majority of that set, even if its coordinator is
-//! unaware of the change. Changes from the new replicas are not reported, because most of them are
-//! old writes from the catch-up.
+//! **Topology changes.** A slot has two groups while it changes, and only the old one counts toward
+//! coverage. Every acknowledged write reaches a majority of that group, even if its coordinator is
+//! unaware of the change. Changes from new replicas outside that group are not reported, because
+//! read repair fills them with old writes.
 //!
 //! A watch carries over into the next epoch if the same instances cover all of its slots. That is
-//! the case when a change starts, is aborted, or affects only other slots. If a slot has moved or
-//! an epoch was skipped, the watch ends. A cursor is valid in its own epoch. It is also valid in
-//! the next one if that epoch starts a change, because only then are the old write sets known.
+//! the case when a change starts, is aborted, or affects only other slots. If a slot has another
+//! group or an epoch was skipped, the watch ends. A cursor is valid in its own epoch. It is also
+//! valid in the next one if that epoch starts a change, because only then are the old groups known.
 //!
 //! **Shared feeds.** The watches on a node can share a single watch of all keys, called the *feed*.
 //! A new watch first subscribes to the feed, and then reads the logs to the end. At that point it
@@ -50,7 +49,7 @@
 //! - A key's versions are reported in ascending order for as long as [`ReportedVersions`] remembers
 //!   the key, which is limited by [`REPORTED_KEYS_BYTES_MAX`]. After that, a member that was
 //!   unreachable may cause an older change to be reported again.
-//! - A cursor contains only logs that count toward coverage, and every change before its positions
+//! - A cursor has positions only in logs that count toward coverage, and every change before them
 //!   has been reported.
 //!
 //! Caveat: a write may reach one replica more than [`WRITE_IN_FLIGHT_MS`] before another. If the
@@ -69,7 +68,8 @@ use a3_types::{ChangesPage, Epoch, KeyChange, LogPosition, NodeNum, Slot, SlotSe
 pub use cursor::{Cursor, CursorError};
 
 use super::topology::consensus;
-use super::topology::ring::{Ring, WriteSet};
+use super::topology::group::Group;
+use super::topology::ring::Ring;
 pub use reported::{REPORTED_KEYS_BYTES_MAX, ReportedVersions};
 
 /// The longest time that a write is assumed to be in flight to the other replicas after the first
@@ -96,6 +96,10 @@ enum FollowState {
     /// The position of the member's log is not known yet.
     #[default]
     Unknown,
+    /// A fallback without slots that the cursor does not mention, because it comes from 0.13.0. Its
+    /// log counts from the first reply on. That loses no strict write, which is all that such a
+    /// cursor promises, because the slot still needs enough home replicas to be covered.
+    Unlisted,
     /// All changes up to this position were reported.
     Following(LogPosition),
     /// The log has a gap, for example after a restart. The changes between the gap and `position`
@@ -111,6 +115,8 @@ enum FollowState {
 #[derive(Clone, Debug, Default)]
 struct FollowedLog {
     state: FollowState,
+    /// Whether the member is a home replica of any watched slot, rather than only a fallback.
+    is_home: bool,
     /// Whether the member has replied since the watch began.
     has_replied: bool,
     /// When the log was last read to the end, measured at the time the request was sent.
@@ -120,14 +126,14 @@ struct FollowedLog {
 }
 
 impl FollowedLog {
-    /// Whether the watch has read this log without a gap, or has filled the gap from the slot's
-    /// other replicas.
-    fn is_gapless_for(&self, homes: &[NodeNum]) -> bool {
+    /// Whether the watch has read this log without a gap, or has filled the gap from the rest of
+    /// the group.
+    fn is_gapless_for(&self, group: Group<'_>) -> bool {
         match &self.state {
             FollowState::Unknown => false,
-            FollowState::Following(_) => true,
+            FollowState::Unlisted | FollowState::Following(_) => true,
             FollowState::Recovering { waiting_for, .. } => {
-                homes.iter().all(|home| !waiting_for.contains(home))
+                group.members().all(|node| !waiting_for.contains(&node))
             }
         }
     }
@@ -167,12 +173,19 @@ impl WatchMachine {
             }
         }
 
-        let followed = slots.iter().flat_map(|slot| covering_replicas(&ring, slot));
-        let mut members: BTreeMap<NodeNum, FollowedLog> =
-            followed.map(|node| (*node, FollowedLog::default())).collect();
-        for (node, at) in cursor.iter().flat_map(|cursor| &cursor.places) {
-            if let Some(member) = members.get_mut(node) {
-                member.state = FollowState::Following(*at);
+        let mut members: BTreeMap<NodeNum, FollowedLog> = BTreeMap::new();
+        for group in slots.iter().map(|slot| covering_group(&ring, slot)) {
+            for node in group.members() {
+                members.entry(node).or_default().is_home |= group.homes.contains(&node);
+            }
+        }
+        if let Some(cursor) = cursor {
+            for (node, member) in &mut members {
+                member.state = match cursor.position(*node) {
+                    Some(at) => FollowState::Following(at),
+                    None if member.is_home || cursor.gaps.contains(node) => FollowState::Unknown,
+                    None => FollowState::Unlisted,
+                };
             }
         }
 
@@ -205,19 +218,20 @@ impl WatchMachine {
     /// Continues the watch under a newer topology.
     ///
     /// # Errors
-    /// Fails if an epoch was skipped, or if a watched slot now has different replicas.
+    /// Fails if an epoch was skipped, or if a watched slot now has a different group.
     pub fn switch_ring(&mut self, ring: Arc<Ring>) -> Result<(), WatchGone> {
         let replaced = consensus::replaced_members(self.ring.topology(), ring.topology());
-        let has_same_replicas = |slot: Slot| {
-            let before = covering_replicas(&self.ring, slot);
-            let now = covering_replicas(&ring, slot);
-            before.len() == now.len()
-                && before.iter().all(|node| now.contains(node) && !replaced.contains(node))
+        let has_same_group = |slot: Slot| {
+            let before = covering_group(&self.ring, slot);
+            let now = covering_group(&ring, slot);
+            before.fallback == now.fallback
+                && before.homes.len() == now.homes.len()
+                && before.members().all(|node| now.contains(node) && !replaced.contains(&node))
         };
 
         let from = self.ring.epoch();
         let to = ring.epoch();
-        if to.0 != from.0 + 1 || !self.slots.iter().all(has_same_replicas) {
+        if to.0 != from.0 + 1 || !self.slots.iter().all(has_same_group) {
             return Err(WatchGone::Epoch { from, to });
         }
 
@@ -228,7 +242,7 @@ impl WatchMachine {
     /// Returns the position from which to continue reading a member's log.
     pub fn log_position(&self, node: NodeNum) -> Option<LogPosition> {
         match self.members.get(&node)?.state {
-            FollowState::Unknown => None,
+            FollowState::Unknown | FollowState::Unlisted => None,
             FollowState::Following(position) | FollowState::Recovering { position, .. } => {
                 Some(position)
             }
@@ -245,7 +259,7 @@ impl WatchMachine {
         self.members.values().any(|member| !member.has_replied)
     }
 
-    /// Marks the watch as started. From now on, it must report every strict write or fail.
+    /// Marks the watch as started. From now on, it must report every quorum write or fail.
     pub fn activate(&mut self) {
         self.is_active = true;
     }
@@ -258,7 +272,7 @@ impl WatchMachine {
             .collect()
     }
 
-    /// Whether the responsive members alone are enough to report every strict write.
+    /// Whether the responsive members alone are enough to report every quorum write.
     ///
     /// # Errors
     /// Fails if enough members respond, but their logs have lost changes that only the unresponsive
@@ -268,7 +282,8 @@ impl WatchMachine {
         &self,
         is_responsive: impl Fn(NodeNum) -> bool,
     ) -> Result<bool, WatchGone> {
-        let are_enough = |slot| self.ring.placement(slot).overlaps_every_majority(&is_responsive);
+        let are_enough =
+            |slot| covering_group(&self.ring, slot).overlaps_every_quorum(&is_responsive);
         if !self.slots.iter().all(are_enough) {
             return Ok(false);
         }
@@ -302,9 +317,14 @@ impl WatchMachine {
 
         // If the log no longer contains our position, we have missed changes. This does not apply
         // to the first page of a new watch, which has no position yet.
+        let is_unlisted = member.state == FollowState::Unlisted;
         match &mut member.state {
             FollowState::Recovering { position, .. } if page.reaches => *position = page.at,
-            state if page.reaches || (is_starting && *state == FollowState::Unknown) => {
+            state
+                if page.reaches
+                    || is_unlisted
+                    || (is_starting && *state == FollowState::Unknown) =>
+            {
                 *state = FollowState::Following(page.at);
             }
             state => {
@@ -315,7 +335,7 @@ impl WatchMachine {
                 };
             }
         }
-        if !page.reaches && !is_starting {
+        if !page.reaches && !is_starting && !is_unlisted {
             // Only other members can report the changes that this one lost.
             self.check_coverage(|other| other != node)?;
         }
@@ -334,7 +354,7 @@ impl WatchMachine {
             // are old writes.
             let slot = self.ring.token(&change.key).slot();
             if self.ring.placement(slot).is_home(node)
-                && !covering_replicas(&self.ring, slot).contains(&node)
+                && !covering_group(&self.ring, slot).contains(node)
             {
                 continue;
             }
@@ -387,7 +407,7 @@ impl WatchMachine {
     /// Like [`Self::has_caught_up`], but compares this watch's log positions with the shared feed's
     /// cursor, so that the logs need not be read again.
     pub fn has_reached_cursor(&self, feed: &Cursor, busy: &[NodeNum]) -> bool {
-        let is_in_feed = |node: NodeNum| feed.places.iter().any(|(member, _)| *member == node);
+        let is_in_feed = |node: NodeNum| feed.position(node).is_some();
         busy.iter().all(|node| is_in_feed(*node))
             && self.slots.iter().all(|slot| self.covers_slot(slot, |node, _| is_in_feed(node)))
             && self.cursor().has_passed(feed)
@@ -403,12 +423,17 @@ impl WatchMachine {
             FollowState::Following(at) => Some((*node, at)),
             _ => None,
         };
+        let is_fallback_with_gap = |(_, member): &(&NodeNum, &FollowedLog)| {
+            !member.is_home
+                && matches!(member.state, FollowState::Unknown | FollowState::Recovering { .. })
+        };
 
         let topology = self.ring.topology();
         Cursor {
             cluster: topology.cluster_id.digest(),
             epoch: topology.epoch,
             places: self.members.iter().filter_map(followed).collect(),
+            gaps: self.members.iter().filter(is_fallback_with_gap).map(|(node, _)| *node).collect(),
         }
     }
 
@@ -445,22 +470,21 @@ impl WatchMachine {
         }
     }
 
-    /// Whether the watch is guaranteed to see every majority write to the slot. Only logs that have
+    /// Whether the watch is guaranteed to see every quorum write to the slot. Only logs that have
     /// no gap and satisfy `counts` are considered.
     fn covers_slot(&self, slot: Slot, counts: impl Fn(NodeNum, &FollowedLog) -> bool) -> bool {
-        let homes = covering_replicas(&self.ring, slot);
-        self.ring.placement(slot).overlaps_every_majority(|node| {
+        let group = covering_group(&self.ring, slot);
+        group.overlaps_every_quorum(|node| {
             self.members
                 .get(&node)
-                .is_some_and(|log| counts(node, log) && log.is_gapless_for(homes))
+                .is_some_and(|log| counts(node, log) && log.is_gapless_for(group))
         })
     }
 }
 
-/// Returns the home replicas whose logs cover a slot. Every strict write reaches a majority of
-/// them. While the slot is moving, these are its previous replicas.
-fn covering_replicas(ring: &Ring, slot: Slot) -> &[NodeNum] {
-    ring.placement(slot).write_sets.first().map_or(&[], WriteSet::as_slice)
+/// Returns the members whose logs cover a slot. Every quorum write reaches a majority of them.
+fn covering_group(ring: &Ring, slot: Slot) -> Group<'_> {
+    ring.placement(slot).established_group()
 }
 
 /// Whether this topology immediately follows `epoch` and starts a change.

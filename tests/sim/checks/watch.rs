@@ -2,14 +2,14 @@
 //! write's version or with a newer one.
 //!
 //! It must never report a write that did not happen. During a prolonged fault, it must either close
-//! or report each strict write within 10 s.
+//! or report each quorum write within 10 s.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::Verdict;
 use super::events::Event;
-use crate::streams::{Stream, StrictWrite};
+use crate::streams::{QuorumWrite, Stream};
 use crate::violation::Violation;
 use crate::world::World;
 
@@ -49,9 +49,9 @@ pub(super) fn misses_nothing(world: &World, events: &[Event<'_>]) -> Verdict {
     Ok(())
 }
 
-/// Checks that a watch either reports each strict write in time or closes.
-pub(crate) fn reports_or_closes(stream: &Stream, writes: &[StrictWrite]) -> Result<(), String> {
-    for StrictWrite { started_at, acknowledged, key, version } in writes {
+/// Checks that a watch either reports each quorum write in time or closes.
+pub(crate) fn reports_or_closes(stream: &Stream, writes: &[QuorumWrite]) -> Result<(), String> {
+    for QuorumWrite { started_at, acknowledged, key, version } in writes {
         let due = *acknowledged + REPORT_TIMEOUT;
         let mut in_time = stream.changes.iter().filter(|(received_at, ..)| *received_at <= due);
         let is_reported =

@@ -199,16 +199,12 @@ async fn watch_fails_if_reachable_members_do_not_cover_all_slots() {
         panic!("{result:?}")
     };
     assert_eq!(failed.iter().map(|(node, _)| *node).collect::<Vec<_>>(), [TWO, THREE]);
-    assert!(
-        (61..100).contains(&slots.count()),
-        "slots without a copy on this node: {}",
-        slots.count()
-    );
+    assert_eq!(slots.count(), 256, "even a write to this node's slots may be on the other two");
 
     cluster.down.lock().pop();
     assert!(
         cluster.at(ONE).start_watch(CLIENT, Bytes::new(), None, soon()).await.is_ok(),
-        "one of two copies of each slot is enough"
+        "two of each group of three are enough"
     );
     cluster.tasks.crash();
 }

@@ -51,7 +51,6 @@ async fn cursor_is_gone_if_it_needs_a_dead_member_and_a_new_watch_does_not() {
 
 #[tokio::test(start_paused = true)]
 async fn long_poll_reads_again_when_its_node_is_cut_off() {
-    // With two replicas, the node's own log still covers the key.
     for rf in [2, 3] {
         let cluster = three_nodes(rf);
         let mine = key("mine");

@@ -98,7 +98,7 @@ fn active_watch() -> WatchMachine {
     for node in 1..=3 {
         assert_eq!(watch.log_position(NodeNum(node)), None);
         assert_eq!(watch.on_page(NodeNum(node), page(1, 10, false, vec![]), (0, 1)), Ok(vec![]));
-        // With two copies, one log is enough.
+        // Two logs of each group of three are enough.
         assert_eq!(
             (watch.covers_all_slots(), watch.has_pending_members()),
             (node >= 2, node < 3),
@@ -165,17 +165,83 @@ fn restarted_member_covers_again_after_the_others_caught_up() {
     assert_eq!(lose_log(&mut watch, 2, 6_500), Ok(vec![]));
 }
 
-#[test]
-fn restarted_member_covers_slots_whose_other_replicas_replied() {
-    let mut watch = active_watch();
-    assert_eq!(lose_log(&mut watch, 1, 1_000), Ok(vec![]));
-    read_to_end(&mut watch, 2, 7_000);
+/// Returns an active watch of slot 0, whose home replicas are nodes 1 and 2, and whose fallback is
+/// node 3. As far as this watch knows, node 3 owns no slot.
+fn watch_of_slot_0() -> WatchMachine {
+    let mut watch = WatchMachine::new(ring(1, 5, 2), slot_0(), None).unwrap();
+    for node in 1..=3 {
+        watch.on_page(NodeNum(node), page(1, 10, false, vec![]), (0, 1)).unwrap();
+    }
+    watch.activate();
+    watch
+}
 
-    // Node 3 has not replied, so only node 3 covers the slots that it shares with node 1. The slots
-    // that nodes 1 and 2 share are covered by both.
-    let mut other = WatchMachine { members: watch.members.clone(), ..active_watch() };
+fn slot_0() -> SlotSet {
+    [Slot(0)].into_iter().collect()
+}
+
+fn resumed_slot_0(cursor: &Cursor) -> WatchMachine {
+    let cursor = Cursor::from_bytes(&cursor.to_bytes()).unwrap();
+    WatchMachine::new(ring(1, 5, 2), slot_0(), Some(&cursor)).unwrap()
+}
+
+#[test]
+fn restarted_member_covers_slots_whose_group_replied() {
+    let mut watch = WatchMachine::new(ring(1, 5, 2), all_slots(), None).unwrap();
+    for node in 1..=5 {
+        watch.on_page(NodeNum(node), page(1, 10, false, vec![]), (0, 1)).unwrap();
+    }
+    watch.activate();
+    assert_eq!(lose_log(&mut watch, 1, 1_000), Ok(vec![]));
+    for node in [2, 3, 5] {
+        read_to_end(&mut watch, node, 7_000);
+    }
+
+    // Node 4 has not replied. Of the groups of node 1, it is only in the one with node 5.
+    let mut other = WatchMachine { members: watch.members.clone(), ..watch_of_slot_0() };
+    other.slots = all_slots();
     assert_eq!(lose_log(&mut other, 2, 7_500), Ok(vec![]));
-    assert!(matches!(lose_log(&mut watch, 3, 7_500), Err(WatchGone::Forgotten(_))));
+    assert!(matches!(lose_log(&mut watch, 5, 7_500), Err(WatchGone::Forgotten(_))));
+}
+
+#[test]
+fn watch_ends_if_a_home_replica_and_the_fallback_restart() {
+    let mut watch = watch_of_slot_0();
+
+    assert_eq!(lose_log(&mut watch, 1, 1_000), Ok(vec![]));
+    assert_eq!(lose_log(&mut watch, 3, 1_000), Err(WatchGone::Forgotten(Slot(0))));
+}
+
+#[test]
+fn cursor_remembers_the_gap_of_a_fallback_without_slots() {
+    let mut watch = watch_of_slot_0();
+    assert_eq!(lose_log(&mut watch, 3, 1_000), Ok(vec![]));
+
+    let mut watch = resumed_slot_0(&watch.cursor());
+
+    assert_eq!(lose_log(&mut watch, 1, 1_000), Err(WatchGone::Forgotten(Slot(0))));
+}
+
+#[test]
+fn cursor_that_does_not_mention_the_fallback_survives_one_restart() {
+    let mut cursor = watch_of_slot_0().cursor();
+    cursor.places.retain(|(node, _)| *node != NodeNum(3));
+    let mut watch = resumed_slot_0(&cursor);
+
+    assert_eq!(lose_log(&mut watch, 1, 1_000), Ok(vec![]));
+    assert_eq!(watch.on_page(NodeNum(3), page(1, 10, false, vec![]), (0, 1)), Ok(vec![]));
+    read_to_end(&mut watch, 2, 1_000);
+
+    assert!(watch.covers_all_slots());
+    assert_eq!(lose_log(&mut watch, 2, 2_000), Err(WatchGone::Forgotten(Slot(0))));
+}
+
+#[test]
+fn watch_ends_if_a_slot_gets_another_fallback() {
+    let mut watch = watch_of_slot_0();
+    let next = next_epoch(&watch.ring, |next| next.ring[1] = vec![NodeNum(2), NodeNum(4)]);
+
+    assert_eq!(watch.switch_ring(next), Err(WatchGone::Epoch { from: Epoch(1), to: Epoch(2) }));
 }
 
 #[test]
@@ -298,19 +364,19 @@ fn watch_continues_while_the_same_members_cover_its_slots() {
         next_epoch(&first, |next| next.members[0].instance = InstanceId(Uuid::from_u128(99)));
     assert_eq!(watch_of(all_slots()).switch_ring(replaced.clone()), gone(1, 2));
     let one = [Slot(1)].into_iter().collect();
-    assert_eq!(watch_of(one).members().collect::<Vec<_>>(), [2, 3].map(NodeNum));
+    assert_eq!(watch_of(one).members().collect::<Vec<_>>(), [2, 3, 4].map(NodeNum));
     assert_eq!(watch_of(one).switch_ring(replaced), Ok(()));
 }
 
 #[test]
-fn moving_slot_is_covered_only_by_its_previous_replicas() {
+fn moving_slot_is_covered_only_by_its_previous_group() {
     let moving = next_epoch(&ring(1, 4, 2), begin(2, 2));
     let only = [Slot(0)].into_iter().collect();
     let watch = WatchMachine::new(moving.clone(), only, None).unwrap();
     assert_eq!(
         watch.members().collect::<Vec<_>>(),
-        [1, 2].map(NodeNum),
-        "nodes 3 and 4 gain the slot"
+        [1, 2, 3].map(NodeNum),
+        "nodes 3 and 4 gain the slot, and node 3 is its previous fallback"
     );
 
     let mut watch = WatchMachine::new(moving.clone(), all_slots(), None).unwrap();
@@ -326,13 +392,17 @@ fn moving_slot_is_covered_only_by_its_previous_replicas() {
     let in_owned_slot = change(&key_of(&moving, 2), 5);
 
     let reported = watch.on_page(
-        NodeNum(3),
+        NodeNum(4),
         page(1, 12, true, vec![in_gained_slot.clone(), in_owned_slot.clone()]),
         (2, 3),
     );
-    assert_eq!(reported, Ok(vec![in_owned_slot]), "the other change may come from the catch-up");
+    assert_eq!(reported, Ok(vec![in_owned_slot]), "the other change may come from read repair");
     assert_eq!(
         watch.on_page(NodeNum(1), page(1, 11, true, vec![in_gained_slot.clone()]), (2, 3)),
         Ok(vec![in_gained_slot])
     );
+
+    let hint = change(&key_of(&moving, 0), 6);
+    let reported = watch.on_page(NodeNum(3), page(1, 11, true, vec![hint.clone()]), (2, 3));
+    assert_eq!(reported, Ok(vec![hint]));
 }

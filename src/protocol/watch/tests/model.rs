@@ -11,8 +11,8 @@ use super::*;
 /// A random event. Its numbers select a key, a node or a message.
 #[derive(Clone, Copy, Debug)]
 enum Event {
-    /// A write that a majority acknowledges, if there is one. Other replicas store it soon or
-    /// never.
+    /// A write that a majority of the group acknowledges, if there is one. Other replicas store it
+    /// soon or never.
     Write(u8, u64),
     /// A message arrives or is lost.
     Arrive(u8, bool),
@@ -182,18 +182,26 @@ impl Model {
         let sets = self.write_sets(epoch, key);
         self.version += 1;
 
+        let ring = self.ring_of(epoch).clone();
+        let hint = change(&key.to_string(), self.version);
         let mut acks = BTreeSet::new();
         let mut met = true;
-        for set in &sets {
+        for group in ring.placement(ring.token(&hint.key).slot()).groups() {
+            let quorum = majority(group.homes.len());
             let mut open: Vec<NodeNum> =
-                set.iter().copied().filter(|node| self.replicas[node].epoch <= epoch).collect();
-            met &= open.len() >= majority(set.len());
+                group.members().filter(|node| self.replicas[node].epoch <= epoch).collect();
+            met &= open.len() >= quorum;
             let first = choice as usize % open.len().max(1);
             open.rotate_left(first);
-            acks.extend(open.into_iter().take(majority(set.len())));
-        }
-        for node in &acks {
-            self.store(*node, key, self.version);
+
+            for node in open.into_iter().take(quorum) {
+                if group.fallback == Some(node) {
+                    self.replicas.get_mut(&node).unwrap().log.push(hint.clone());
+                } else {
+                    self.store(node, key, self.version);
+                    acks.insert(node);
+                }
+            }
         }
 
         let others: BTreeSet<NodeNum> =
