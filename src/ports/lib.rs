@@ -38,7 +38,7 @@ pub use store::hints::{Hint, HintStore, HintTotals};
 pub use store::node_state::{IdentityUpdate, NodeStateStore};
 pub use store::purge::PurgeStore;
 pub use store::records::{RecordStore, StoreTotals, Submission, Submissions};
-pub use store::transfer::{SlotPage, TransferStore};
+pub use store::transfer::{MergeLogging, SlotPage, TransferStore};
 pub use store::{Store, StoreError, StoreFuture};
 pub use value_pool::{RepairReservation, Reservation, ValuePool};
 

@@ -13,6 +13,17 @@ pub struct SlotPage {
     pub next: Option<Key>,
 }
 
+/// Whether the records that a merge stores enter the change log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MergeLogging {
+    /// For a slot that this node already serves. A merged record may belong to a write that is
+    /// still on its way here, and that will then be acknowledged without being stored again.
+    Logged,
+    /// For a slot that this node is gaining. Its records would push recent changes out of the log,
+    /// and no watch relies on a new replica before the topology change has completed.
+    Unlogged,
+}
+
 pub trait TransferStore: Send + Sync {
     /// Returns about 1 MiB of a slot in key order, starting after `after`. Together, the pages
     /// contain every write acknowledged before the first page was requested.
@@ -33,7 +44,11 @@ pub trait TransferStore: Send + Sync {
     /// Merges another replica's entries into this store. For each key, it keeps the newer record,
     /// the higher Paxos promise, and the state that was accepted under the higher ballot. Always
     /// syncs to disk before returning.
-    fn merge_slot(&self, entries: Vec<(Token, SlotEntry)>) -> StoreFuture<()>;
+    fn merge_slot(
+        &self,
+        entries: Vec<(Token, SlotEntry)>,
+        logging: MergeLogging,
+    ) -> StoreFuture<()>;
 
     /// Returns up to `limit` of the request results that the slot keeps for idempotent retries,
     /// sorted by ID.

@@ -16,8 +16,8 @@ use futures_util::future::{BoxFuture, ready};
 use super::{DiskAccess, DiskState, Rows, StoreFuture};
 use crate::{
     Backup, BackupError, ChangeLog, HashTreeStore, Hint, HintStore, HintTotals, IdentityUpdate,
-    LeafContents, NodeStateStore, PurgeStore, RecordPage, RecordStore, SlotEntry, SlotPage,
-    StoreError, StoreTotals, Submissions, TransferStore,
+    LeafContents, MergeLogging, NodeStateStore, PurgeStore, RecordPage, RecordStore, SlotEntry,
+    SlotPage, StoreError, StoreTotals, Submissions, TransferStore,
 };
 
 #[derive(Debug)]
@@ -211,16 +211,22 @@ impl<A: DiskAccess> TransferStore for ModelStore<A> {
         self.slot_page(slot, after)
     }
 
-    fn merge_slot(&self, entries: Vec<(Token, SlotEntry)>) -> StoreFuture<()> {
+    fn merge_slot(
+        &self,
+        entries: Vec<(Token, SlotEntry)>,
+        logging: MergeLogging,
+    ) -> StoreFuture<()> {
         let access = self.0.clone();
         self.change(move |disk| {
             for (_, (key, record, register)) in &entries {
                 if let Some(record) = record {
                     access.on_stored(key, record);
                 }
-                access
-                    .change_log()
-                    .add(record.iter().map(|record| KeyChange::from_record(key, record)));
+                if logging == MergeLogging::Logged {
+                    access
+                        .change_log()
+                        .add(record.iter().map(|record| KeyChange::from_record(key, record)));
+                }
                 let version = record.as_ref().map(|r| r.version);
                 access.trace(format_args!("merges {key:?}: {version:?}, {register:?}"));
             }

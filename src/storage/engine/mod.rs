@@ -420,7 +420,7 @@ impl<'e> Batch<'e> {
                 let handoff_floor = self.engine.handoff_floors.borrow().highest();
                 singletons::shrink_clock_reservation(conn, handoff_floor.max(*last)).map(done)
             }
-            Mutation::MergeEntries(entries) => self.merge_entries(entries),
+            Mutation::MergeEntries(entries, logging) => self.merge_entries(entries, *logging),
             Mutation::DropCovered { floor, keys } => {
                 self.drop_records_below_floor(floor, keys).map(Dropped)
             }

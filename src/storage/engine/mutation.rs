@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use a3_ports::{DiskChangeReason, ReplicaReply, ReplicaRequest, SlotEntry};
+use a3_ports::{DiskChangeReason, MergeLogging, ReplicaReply, ReplicaRequest, SlotEntry};
 use a3_protocol::access::ListedToken;
 use a3_protocol::repair::purge::RegisterRetention;
 use a3_types::{
@@ -77,7 +77,7 @@ pub enum Mutation {
         limit: usize,
     },
     /// Merges records and registers received from another replica.
-    MergeEntries(Vec<(Token, SlotEntry)>),
+    MergeEntries(Vec<(Token, SlotEntry)>, MergeLogging),
     /// Deletes the records for these keys if they fall below the purge floor.
     DropCovered {
         floor: Floor,
@@ -112,7 +112,7 @@ impl Mutation {
     pub(super) fn reason(&self) -> DiskChangeReason {
         match self {
             Self::ExpireDue { .. } | Self::DropHints { .. } => DiskChangeReason::Expiry,
-            Self::MergeEntries(_) => DiskChangeReason::Transfer,
+            Self::MergeEntries(..) => DiskChangeReason::Transfer,
             Self::Purge { .. } | Self::DropCovered { .. } => DiskChangeReason::Purge,
             Self::DropSlot { .. } => DiskChangeReason::SlotDropped,
             _ => DiskChangeReason::Request,
@@ -128,7 +128,7 @@ impl Mutation {
             Mutation::Accept { accepted, .. } => {
                 accepted.record.as_ref().map_or(0, Record::content_bytes)
             }
-            Mutation::MergeEntries(entries) => entries
+            Mutation::MergeEntries(entries, _) => entries
                 .iter()
                 .flat_map(|(_, (_, record, _))| record)
                 .map(Record::content_bytes)
@@ -148,7 +148,7 @@ impl Mutation {
                 | Accept { .. }
                 | Remember { .. }
                 | ExpireDue { .. }
-                | MergeEntries(_)
+                | MergeEntries(..)
         )
     }
 
@@ -157,7 +157,7 @@ impl Mutation {
         match self {
             Mutation::Write { record, .. } | Mutation::Hint { record, .. } => is_value(record),
             Mutation::Accept { accepted, .. } => accepted.record.as_ref().is_some_and(is_value),
-            Mutation::MergeEntries(entries) => {
+            Mutation::MergeEntries(entries, _) => {
                 entries.iter().flat_map(|(_, (_, record, _))| record).any(is_value)
             }
             _ => false,
@@ -178,7 +178,7 @@ impl Mutation {
             | Mutation::ReserveClock(_)
             | Mutation::ReleaseClock(_)
             | Mutation::Mark(_)
-            | Mutation::MergeEntries(_)
+            | Mutation::MergeEntries(..)
             | Mutation::Raise(_)
             | Mutation::DropSlot { .. } => true,
             Mutation::Write { .. }

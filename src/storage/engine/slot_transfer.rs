@@ -10,7 +10,7 @@
 
 use std::fmt::Display;
 
-use a3_ports::{SlotEntry, SlotPage, StoreError};
+use a3_ports::{MergeLogging, SlotEntry, SlotPage, StoreError};
 use a3_types::{Floor, Key, LeafSet, Record, Slot, Token, TokenSeed};
 use rusqlite::{Connection, params};
 
@@ -184,7 +184,9 @@ impl Batch<'_> {
     pub(super) fn merge_entries(
         &mut self,
         entries: &[(Token, SlotEntry)],
+        logging: MergeLogging,
     ) -> rusqlite::Result<MutationOutcome> {
+        let earlier_changes = self.key_changes.len();
         let mut outcome = MutationOutcome::Done;
         for (token, (key, record, register)) in entries {
             if let Some(record) = record {
@@ -196,6 +198,10 @@ impl Batch<'_> {
             {
                 outcome = MutationOutcome::Damaged;
             }
+        }
+
+        if logging == MergeLogging::Unlogged {
+            self.key_changes.truncate(earlier_changes);
         }
         Ok(outcome)
     }

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use a3_ports::{SlotEntry, SlotPage, StoreFuture, TransferStore};
+use a3_ports::{MergeLogging, SlotEntry, SlotPage, StoreFuture, TransferStore};
 use a3_types::{Floor, Key, LeafSet, ResultId, Slot, SlotSet, StoredResult, Token, TokenSeed};
 use futures_util::FutureExt;
 use futures_util::future::join_all;
@@ -110,13 +110,17 @@ impl TransferStore for SqliteStore {
         })
     }
 
-    fn merge_slot(&self, entries: Vec<(Token, SlotEntry)>) -> StoreFuture<()> {
+    fn merge_slot(
+        &self,
+        entries: Vec<(Token, SlotEntry)>,
+        logging: MergeLogging,
+    ) -> StoreFuture<()> {
         let steps = self.split_into_steps(entries, |(key, ..)| key);
         let writes = self.write_queue.clone();
 
         async move {
             for entries in steps.await? {
-                submit_mutation(&writes, Mutation::MergeEntries(entries)).await?;
+                submit_mutation(&writes, Mutation::MergeEntries(entries, logging)).await?;
             }
             Ok(())
         }

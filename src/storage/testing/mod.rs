@@ -4,7 +4,8 @@
 pub(crate) mod engine;
 
 use a3_ports::{
-    Hint, HintTotals, LeafContents, ReadPart, RecordPage, ReplicaReply, ReplicaRequest, SlotEntry,
+    Hint, HintTotals, LeafContents, MergeLogging, ReadPart, RecordPage, ReplicaReply,
+    ReplicaRequest, SlotEntry,
 };
 use a3_protocol::repair::purge::RegisterRetention;
 use a3_types::{
@@ -113,7 +114,7 @@ impl Rows for SqlRows {
     }
 
     fn merge_entries(&mut self, entries: &[(Token, SlotEntry)]) {
-        self.change(0, &[Mutation::MergeEntries(entries.to_vec())]);
+        self.change(0, &[Mutation::MergeEntries(entries.to_vec(), MergeLogging::Logged)]);
     }
 
     fn drop_covered(&mut self, floor: &Floor, keys: &[(Token, Key)]) -> u64 {

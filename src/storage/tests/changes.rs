@@ -1,6 +1,6 @@
 //! The change log contains exactly the stored writes, in order.
 
-use a3_ports::{ChangeLog, RecordStore};
+use a3_ports::{ChangeLog, RecordStore, TransferStore};
 use a3_types::{ChangeKind, KeyChange, LogPosition};
 
 use super::*;
@@ -58,4 +58,18 @@ fn change_log_contains_exactly_the_stored_writes() {
     let log = open(dir.path()).changes();
     assert_ne!(log.head().boot, before.boot, "a restart begins a new log");
     assert_eq!(log.head().seq, 0);
+}
+
+#[test]
+fn merged_records_enter_the_change_log_only_if_logged() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open(dir.path());
+
+    for (name, logging) in [("missed", MergeLogging::Logged), ("gained", MergeLogging::Unlogged)] {
+        let key = key(name);
+        let entry = (key.clone(), Some(record(&key, 5, Content::Tombstone)), None);
+        rare::wait(store.merge_slot(vec![(key.token(seed()), entry)], logging));
+    }
+
+    assert_eq!(changes_in(&store.changes()), [("missed".into(), 5, ChangeKind::Delete)]);
 }

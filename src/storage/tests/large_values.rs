@@ -89,7 +89,7 @@ fn transferred_tombstones_are_split_into_transactions() {
             let tombstone = record(&key, 6, Content::Tombstone);
             (token, (key, Some(tombstone), None))
         };
-        wait(store.merge_slot(keys.into_iter().map(entry).collect()));
+        wait(store.merge_slot(keys.into_iter().map(entry).collect(), MergeLogging::Logged));
     });
 }
 

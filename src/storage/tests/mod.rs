@@ -31,8 +31,8 @@ use std::time::Duration;
 
 use a3_ports::testing::Rows;
 use a3_ports::{
-    CallKind, Clock, Inbox, NodeStateStore, ReadPart, RecordStore, RecordSummary, ReplicaReply,
-    ReplicaRequest, ReplicaResult, ReplyTo, Store, StoreError, Submission,
+    CallKind, Clock, Inbox, MergeLogging, NodeStateStore, ReadPart, RecordStore, RecordSummary,
+    ReplicaReply, ReplicaRequest, ReplicaResult, ReplyTo, Store, StoreError, Submission,
 };
 use a3_types::{
     ClusterId, Content, Hlc, Identity, Key, NodeNum, Record, TokenSeed, Version, WriterId,

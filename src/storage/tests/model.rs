@@ -145,7 +145,9 @@ fn any_floor() -> impl Strategy<Value = Floor> {
 
 fn any_change() -> impl Strategy<Value = Change> {
     let maintenance = prop_oneof![
-        2 => prop::collection::vec(any_entry(), 1..4).prop_map(Mutation::MergeEntries),
+        2 => prop::collection::vec(any_entry(), 1..4).prop_map(|entries| {
+            Mutation::MergeEntries(entries, MergeLogging::Logged)
+        }),
         2 => (2u16..4, any_key(), any_version()).prop_map(|(target, key, version)| {
             Mutation::ForgetHints(vec![(NodeNum(target), slot_of(&key), key, version)])
         }),
@@ -194,7 +196,7 @@ fn expected(
                 map.forget_hints(delivered);
                 MutationOutcome::Done
             }
-            Mutation::MergeEntries(entries) => {
+            Mutation::MergeEntries(entries, _) => {
                 map.merge_entries(&entries);
                 MutationOutcome::Done
             }

@@ -71,7 +71,7 @@ fn merge_into_a_damaged_register_fails() {
     let entry = wait(store.slot_page(SLOT, None)).entries.remove(0);
     connect(dir.path()).execute(DAMAGE_PROMISE, []).unwrap();
 
-    let result = wait_for(store.merge_slot(vec![(key.token(seed()), entry)]));
+    let result = wait_for(store.merge_slot(vec![(key.token(seed()), entry)], MergeLogging::Logged));
 
     assert!(matches!(result, Err(StoreError::Damaged(_))), "{result:?}");
 }

@@ -22,7 +22,7 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use a3_ports::{LeafContents, StoreError};
+use a3_ports::{LeafContents, MergeLogging, StoreError};
 use a3_protocol::repair::hashtree;
 use a3_protocol::topology::ring::Ring;
 use a3_types::{CompareDepth, Leaf, NodeNum, Slot, SlotSet, Span};
@@ -242,7 +242,7 @@ impl AntiEntropy {
 
         let count = entries.len() as u64;
         if count > 0 {
-            self.parts.store.merge_slot(entries).await?;
+            self.parts.store.merge_slot(entries, MergeLogging::Logged).await?;
         }
         Ok(count)
     }

@@ -46,7 +46,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use a3_ports::metrics::{self, Counter, DIRECTIONS, Gauge};
-use a3_ports::{PeerError, PeerReply, PeerRequest, SlotEntry, StoreError};
+use a3_ports::{MergeLogging, PeerError, PeerReply, PeerRequest, SlotEntry, StoreError};
 use a3_protocol::repair::missed_floors::has_missed_purge;
 use a3_protocol::topology::recovery;
 use a3_protocol::topology::ring::Ring;
@@ -450,6 +450,8 @@ impl SlotTransfer {
     ) -> Result<Floor, FetchError> {
         let leaves = self.leaves_to_fetch(ring, slot, source, existing).await?;
         existing.on_request(&leaves);
+        let was_home = ring.placement(slot).was_home(self.parts.me);
+        let logging = if was_home { MergeLogging::Logged } else { MergeLogging::Unlogged };
 
         let mut throttle = BackgroundThrottle::new(&self.parts.served);
         let mut after: Option<Key> = None;
@@ -470,7 +472,7 @@ impl SlotTransfer {
             if !verified.is_empty() {
                 self.record_progress(&verified);
                 existing.on_received(&verified);
-                self.parts.store.merge_slot(verified).await.map_err(FetchError::Store)?;
+                self.parts.store.merge_slot(verified, logging).await.map_err(FetchError::Store)?;
             }
             if has_results {
                 self.fetch_idempotency_results(ring, slot, source).await?;

@@ -200,7 +200,10 @@ fn damaged_slot_rejects_writes_until_a_copy_replaces_the_row() {
     assert_eq!(store.totals().rejecting.iter().collect::<Vec<_>>(), [token.slot()]);
 
     let copy = record(&key, 1, Content::value("v"));
-    assert_eq!(wait_for(store.merge_slot(vec![(token, (key, Some(copy), None))])), Ok(()));
+    assert_eq!(
+        wait_for(store.merge_slot(vec![(token, (key, Some(copy), None))], MergeLogging::Logged)),
+        Ok(())
+    );
     assert!(store.totals().rejecting.is_empty());
     assert!(matches!(call(&*store, write("k", 2, "newer")), ReplicaReply::Stored { .. }));
 }

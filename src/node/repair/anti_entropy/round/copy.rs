@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use a3_ports::{CallKind, PeerError, ReplicaCall, ReplicaRequest};
+use a3_ports::{CallKind, MergeLogging, PeerError, ReplicaCall, ReplicaRequest};
 use a3_types::{Key, Leaf, NodeNum, Record, Slot};
 use tokio::time::Instant;
 
@@ -169,7 +169,7 @@ impl Round<'_> {
             .map(|&(key, record)| (self.ring.token(key), (key.clone(), Some(record.clone()), None)))
             .collect();
         if !entries.is_empty() {
-            self.anti_entropy.parts.store.merge_slot(entries).await?;
+            self.anti_entropy.parts.store.merge_slot(entries, MergeLogging::Logged).await?;
         }
         Ok(values.len() as u64)
     }

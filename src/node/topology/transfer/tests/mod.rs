@@ -1,5 +1,6 @@
 //! Fetching slots from peers with scripted replies, and serving slots.
 
+mod change_log;
 mod head_start;
 
 use std::collections::BTreeMap;
