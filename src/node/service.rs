@@ -22,7 +22,7 @@ use super::topology::consensus::recover::RecoveryFailure;
 use super::topology::views::{ChangeView, PlanView, RecoveryView};
 #[cfg(doc)]
 use super::watch::Watches;
-use super::watch::{ActiveWatch, Cursor, WatchError};
+use super::watch::{ActiveWatch, Cursor, WatchError, WatchTimeouts};
 
 impl Node {
     /// Executes a plain or a conditional write.
@@ -143,9 +143,9 @@ impl Node {
         client: &str,
         prefix: Bytes,
         cursor: Option<&Cursor>,
-        deadline: Instant,
+        timeouts: WatchTimeouts,
     ) -> Result<ActiveWatch, WatchError> {
-        self.watches.start_watch(client, prefix, cursor, deadline).await
+        self.watches.start_watch(client, prefix, cursor, timeouts).await
     }
 
     /// Reads a key until `is_new` accepts the result, `deadline` has passed or the node stops; see

@@ -18,6 +18,7 @@ use crate::clients::send_recorded;
 use crate::faults::cut;
 use crate::history::{Action, Request, Response};
 use crate::runtime::SimRng;
+use crate::watch::TIMEOUTS;
 use crate::world::{Machine, World};
 
 const ROUNDS: usize = 2;
@@ -147,7 +148,7 @@ async fn follow(
 ) -> Option<Stream> {
     sleep_until(from).await;
     let (node, process) = machine.node()?;
-    let mut watch = node.watch("streams", Bytes::new(), None, from + SECOND).await.ok()?;
+    let mut watch = node.watch("streams", Bytes::new(), None, TIMEOUTS).await.ok()?;
     let started_at = Instant::now();
 
     let mut changes = Vec::new();

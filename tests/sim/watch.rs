@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use a3_node::watch::{ActiveWatch, Cursor, WatchEnd, WatchError, WatchGone};
+use a3_node::watch::{ActiveWatch, Cursor, WatchEnd, WatchError, WatchGone, WatchTimeouts};
 use a3_ports::Entropy;
 use a3_types::{Key, Version};
 use bytes::Bytes;
@@ -13,8 +13,8 @@ use tokio::time::{Instant, sleep};
 use crate::runtime::{Process, SimRng};
 use crate::world::World;
 
-/// The timeout for the start of a watch.
-const TIMEOUT: Duration = Duration::from_secs(1);
+/// The timeouts for the start of a watch.
+pub(crate) const TIMEOUTS: WatchTimeouts = WatchTimeouts::each(Duration::from_secs(1));
 /// How long a watch may need after recovery to report every change. A restarted member takes a few
 /// seconds to cover its slots again.
 pub(crate) const CATCH_UP_DELAY: Duration = Duration::from_secs(20);
@@ -49,13 +49,10 @@ pub(crate) async fn client(world: Arc<World>) {
                 world.watch_log.lock().as_ref().and_then(|watch_log| watch_log.cursor.clone());
             let mut others = Vec::new();
             for _ in 0..if uses_shared_feed(world.seed) { 3 } else { 0 } {
-                others
-                    .push(node.watch("other", Bytes::new(), None, Instant::now() + TIMEOUT).await);
+                others.push(node.watch("other", Bytes::new(), None, TIMEOUTS).await);
             }
 
-            let result = node
-                .watch("client", Bytes::new(), cursor.as_deref(), Instant::now() + TIMEOUT)
-                .await;
+            let result = node.watch("client", Bytes::new(), cursor.as_deref(), TIMEOUTS).await;
             let label = match result {
                 _ if !process.is_alive() => "died",
                 Ok(watch) => {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use a3_node::kv::request::{NewContent, Put, Write};
-use a3_node::watch::{Cursor, WatchEnd, WatchError, WatchGone};
+use a3_node::watch::{Cursor, WatchEnd, WatchError, WatchGone, WatchTimeouts};
 use a3_protocol::topology::ring::Ring;
 use a3_types::{Key, Level, NodeNum, Slot, Version};
 use bytes::Bytes;
@@ -64,16 +64,16 @@ impl Watcher {
         };
 
         let cursor = self.cursor.as_deref();
-        let mut watch =
-            match node.watch("restarts", Bytes::new(), cursor, Instant::now() + TIMEOUT).await {
-                Ok(watch) => watch,
-                Err(_) if !process.is_alive() => return Ok(()),
-                Err(WatchError::Gone(gone)) => return Err(gone),
-                Err(_) => {
-                    self.interruptions += 1;
-                    return Ok(());
-                }
-            };
+        let timeouts = WatchTimeouts::each(TIMEOUT);
+        let mut watch = match node.watch("restarts", Bytes::new(), cursor, timeouts).await {
+            Ok(watch) => watch,
+            Err(_) if !process.is_alive() => return Ok(()),
+            Err(WatchError::Gone(gone)) => return Err(gone),
+            Err(_) => {
+                self.interruptions += 1;
+                return Ok(());
+            }
+        };
 
         loop {
             match watch.next(Instant::now() + SECOND).await {

@@ -16,7 +16,9 @@ use std::time::Duration;
 
 use a3_node::Node;
 use a3_node::kv::request::FailureKind;
-use a3_node::watch::{ActiveWatch, Cursor, WatchEnd, WatchError, WatchGone, WatchUpdate};
+use a3_node::watch::{
+    ActiveWatch, Cursor, WatchEnd, WatchError, WatchGone, WatchTimeouts, WatchUpdate,
+};
 use a3_ports::metrics::{self, Gauge};
 use a3_types::{ChangeKind, KeyChange};
 use axum::extract::State;
@@ -25,7 +27,7 @@ use axum::response::Response;
 use bytes::Bytes;
 use futures_util::stream::{self, Stream};
 use tokio::sync::{Mutex, OwnedMutexGuard};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::Instant;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
@@ -69,8 +71,9 @@ parameters! {
             "The `id` of the last event that you received, from any node. The header \
              `Last-Event-ID` overrides it.";
         timeout: Duration = TIMEOUT,
-            "How long to wait for the watch to start, from 50ms to 60s. The default is the node's \
-             REQUEST_TIMEOUT.";
+            "How long to wait for the replicas, from 50ms to 60s. The default is the node's \
+             REQUEST_TIMEOUT. A busy node may first queue the watch for as long, or by default \
+             for 15 s.";
     }
 }
 
@@ -160,7 +163,7 @@ fn last_event_id(headers: &HeaderMap) -> Result<Option<Cursor>, Problem> {
     }
 }
 
-/// Starts a watch, retrying while the node is busy sending missed changes to other watches.
+/// Starts a watch, waiting while the node is busy sending missed changes to other watches.
 async fn start_watch(
     api: &ApiState,
     client: &Requester,
@@ -169,16 +172,14 @@ async fn start_watch(
     timeout: Option<Duration>,
 ) -> Result<ActiveWatch, Problem> {
     let client_name = format!("{:?}", client.name());
-    let final_deadline = Instant::now() + timeout.unwrap_or(ADMISSION_TIMEOUT);
+    let timeouts = timeout.map_or_else(|| default_timeouts(api), WatchTimeouts::each);
+    api.node.watch(&client_name, prefix, cursor.as_ref(), timeouts).await.map_err(to_problem)
+}
 
-    loop {
-        let busy_until = Instant::now() + timeout.unwrap_or(api.request_timeout);
-        let timeout = timeout.unwrap_or_else(|| default_timeout(api, Scope::Lookup).duration);
-        let deadline = Instant::now() + timeout;
-        match api.node.watch(&client_name, prefix.clone(), cursor.as_ref(), deadline).await {
-            Err(WatchError::Busy) if busy_until < final_deadline => sleep_until(busy_until).await,
-            result => return result.map_err(to_problem),
-        }
+fn default_timeouts(api: &ApiState) -> WatchTimeouts {
+    WatchTimeouts {
+        queue: ADMISSION_TIMEOUT,
+        members: default_timeout(api, Scope::Lookup).duration,
     }
 }
 

@@ -117,8 +117,8 @@ impl Middleware {
         Self { node: Some(Arc::clone(node)), ..self }
     }
 
-    /// Waits until the client may start another request. `client` is `None` for health checks and
-    /// metrics requests, which need no permit.
+    /// Waits until the client may start another request. `client` is `None` for requests that need
+    /// no permit.
     async fn acquire_permit(
         &self,
         client: Option<Requester>,
@@ -177,10 +177,11 @@ fn check_head_size(request: &Request) -> Result<(), Problem> {
     Ok(())
 }
 
-/// Whether the path is exempt from load shedding. Health checks must not depend on load, and
-/// metrics matter most when a node is overloaded.
-fn is_probe(path: &str) -> bool {
-    is_health_check(path) || path == "/metrics"
+/// Whether requests for the path count toward the limit of concurrent requests. Health checks must
+/// not depend on load, and metrics matter most when a node is overloaded. Watches have a limit and a
+/// queue of their own, in which thousands of them may wait after a node has died.
+fn needs_permit(path: &str) -> bool {
+    !is_health_check(path) && !matches!(path, "/metrics" | "/watch")
 }
 
 /// Whether the path is a health check, which load balancers may request without TLS.
@@ -269,8 +270,8 @@ pub(in crate::http) async fn handle<F: Future<Output = Response>>(
     }
 
     // Run the handler as soon as the node has capacity for it.
-    let client =
-        (!is_probe(request.uri().path())).then(|| Requester::from_extensions(request.extensions()));
+    let client = needs_permit(request.uri().path())
+        .then(|| Requester::from_extensions(request.extensions()));
     let permit = match verdict {
         Ok(()) => middleware.acquire_permit(client, started_at).await,
         Err(problem) => Err(problem),
@@ -564,7 +565,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn excess_requests_wait_and_are_rejected_except_probes() {
+    async fn excess_requests_wait_and_are_rejected_except_probes_and_watches() {
         let middleware = middleware(&[]);
         let status = async |(path, takes_ms)| {
             let handler = async |_| {
@@ -577,6 +578,10 @@ mod tests {
         let requests = [("/a", 900), ("/b", 5000), ("/c", 900), ("/d", 0), ("/livez", 0)];
         let statuses = futures_util::future::join_all(requests.map(status)).await;
         assert_eq!(statuses, [200, 200, 200, 503, 200]);
+
+        let queued_watches = [("/watch", 5000), ("/watch", 5000), ("/watch", 5000), ("/a", 0)];
+        let statuses = futures_util::future::join_all(queued_watches.map(status)).await;
+        assert_eq!(statuses, [200; 4]);
     }
 
     #[test]

@@ -18,10 +18,11 @@ use tokio::time::Instant;
 use super::dedicated_reader::{DedicatedReader, Handover, HandoverOverlap};
 use super::feed::{Feed, FeedEnd, ReaderProgress, Subscription};
 use super::memory::CountGuard;
-use super::{Cursor, WatchEnd, WatchError, WatchUpdate, Watches};
+use super::{Cursor, WatchEnd, WatchError, WatchTimeouts, WatchUpdate, Watches};
 
 /// How long a watch may take to resume reading from its cursor, for example after its client has
-/// fallen behind. If it takes longer, the watch is closed.
+/// fallen behind. If it takes longer, the watch is closed. The queue and the members share this
+/// time, because an open stream must not stall.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub struct ActiveWatch {
@@ -43,10 +44,14 @@ impl ActiveWatch {
         client: &str,
         prefix: Bytes,
         cursor: Option<&Cursor>,
-        deadline: Instant,
+        timeouts: WatchTimeouts,
     ) -> Result<Self, WatchError> {
         let _open_guard = watches.open_watches.enter();
-        let reader = DedicatedReader::start(watches, client, &prefix, cursor, deadline).await?;
+        let queue_deadline = Instant::now() + timeouts.queue;
+        let memory = watches.admit_reader(client, cursor.is_some(), queue_deadline).await?;
+
+        let deadline = Instant::now() + timeouts.members;
+        let reader = DedicatedReader::start(watches, memory, &prefix, cursor, deadline).await?;
 
         let feed = Feed::new(ReaderProgress::from_cursor(reader.start_cursor.clone()), None);
         let cursor = feed.cursor();
@@ -124,8 +129,12 @@ impl ActiveWatch {
         self.watches.parts.spawn.spawn(Box::pin(async move {
             let cursor = feed.cursor();
             let deadline = Instant::now() + RESUME_TIMEOUT;
-            match DedicatedReader::start(&watches, &client, &prefix, Some(&cursor), deadline).await
-            {
+            let start = async {
+                let memory = watches.admit_reader(&client, true, deadline).await?;
+                DedicatedReader::start(&watches, memory, &prefix, Some(&cursor), deadline).await
+            };
+
+            match start.await {
                 Ok(reader) => Box::pin(reader.run(feed, sender)).await,
                 Err(WatchError::Gone(gone)) => feed.close(FeedEnd::Final(WatchEnd::Gone(gone))),
                 Err(_) => feed.close(FeedEnd::Final(WatchEnd::Stalled)),

@@ -77,6 +77,17 @@ pub(super) struct DedicatedReader {
 }
 
 impl Watches {
+    /// Waits in the queue for the memory that a dedicated reader needs.
+    pub(super) async fn admit_reader(
+        &self,
+        client: &str,
+        is_resuming: bool,
+        deadline: Instant,
+    ) -> Result<ReaderMemory, WatchError> {
+        let memory = self.memory.reserve_for_reader(client, is_resuming, self.member_count());
+        timeout_at(deadline, memory).await.ok().flatten().ok_or(WatchError::Busy)
+    }
+
     /// Whether watches should move to the shared feed.
     fn should_use_shared_feed(&self) -> bool {
         let members = self.member_count();
@@ -91,15 +102,11 @@ impl Watches {
 impl DedicatedReader {
     pub(super) async fn start(
         watches: &Arc<Watches>,
-        client: &str,
+        memory: ReaderMemory,
         prefix: &Bytes,
         cursor: Option<&Cursor>,
         deadline: Instant,
     ) -> Result<Self, WatchError> {
-        let memory =
-            watches.memory.reserve_for_reader(client, cursor.is_some(), watches.member_count());
-        let memory = timeout_at(deadline, memory).await.ok().flatten().ok_or(WatchError::Busy)?;
-
         let wait =
             if watches.should_use_shared_feed() { HANDOVER_POLL_TIMEOUT } else { POLL_TIMEOUT };
         let filter = WatchFilter::Prefix(prefix.clone());

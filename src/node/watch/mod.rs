@@ -28,6 +28,7 @@ mod shared_reader;
 mod tests;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use a3_ports::ChangeLog;
 use a3_ports::metrics::{self, Counter};
@@ -36,7 +37,6 @@ use a3_types::{NodeNum, SlotSet};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
-use tokio::time::Instant;
 
 use super::kv::request::FailureKind;
 use super::topology::consensus::TopologyConsensus;
@@ -46,6 +46,22 @@ pub use batch::Changes;
 use memory::{LiveCount, WatchMemory};
 use notifier::ChangeNotifier;
 use shared_reader::SharedReader;
+
+/// How long each step of starting a watch may take.
+#[derive(Clone, Copy, Debug)]
+pub struct WatchTimeouts {
+    /// The wait for a reader, while other watches are starting or catching up.
+    pub queue: Duration,
+    /// The wait for the members' replies. It begins after the queue, so that a busy node does not
+    /// blame healthy members.
+    pub members: Duration,
+}
+
+impl WatchTimeouts {
+    pub const fn each(timeout: Duration) -> Self {
+        Self { queue: timeout, members: timeout }
+    }
+}
 
 /// Why a watch could not start.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -138,15 +154,16 @@ impl Watches {
     /// identifies the caller, so that memory is shared fairly between clients.
     ///
     /// # Errors
-    /// Fails if the cursor has become invalid, or too few members replied in time.
+    /// Fails if the cursor has become invalid, the node is too busy, or too few members replied in
+    /// time.
     pub async fn start_watch(
         self: &Arc<Self>,
         client: &str,
         prefix: Bytes,
         cursor: Option<&Cursor>,
-        deadline: Instant,
+        timeouts: WatchTimeouts,
     ) -> Result<ActiveWatch, WatchError> {
-        let result = ActiveWatch::start(self, client, prefix, cursor, deadline).await;
+        let result = ActiveWatch::start(self, client, prefix, cursor, timeouts).await;
         if let Err(WatchError::Gone(_)) = result {
             self.watches_gone.increment(1);
         }

@@ -7,7 +7,6 @@ mod slow_clients;
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::Duration;
 
 use a3_ports::testing::ModelStore;
 use a3_ports::{CHANGES_MAX, PeerError, PeerReply, PeerRequest, RecordStore, ReplicaRequest};
@@ -18,7 +17,7 @@ use a3_types::{
 };
 use futures_util::{FutureExt, poll};
 use parking_lot::Mutex;
-use tokio::time::{sleep, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::reader::POLL_TIMEOUT;
 use super::*;
@@ -33,6 +32,7 @@ const ONE: NodeNum = NodeNum(1);
 const TWO: NodeNum = NodeNum(2);
 const THREE: NodeNum = NodeNum(3);
 const SECOND: Duration = Duration::from_secs(1);
+const TIMEOUTS: WatchTimeouts = WatchTimeouts::each(SECOND);
 
 #[derive(Default)]
 struct Cluster {
@@ -155,7 +155,8 @@ async fn drain(watch: &mut ActiveWatch) -> Vec<(String, u64)> {
 async fn watch_reports_new_writes_and_resumes_on_another_node() {
     let cluster = three_nodes(2);
     cluster.put("before", 1);
-    let mut watch = cluster.at(ONE).start_watch(CLIENT, Bytes::new(), None, soon()).await.unwrap();
+    let mut watch =
+        cluster.at(ONE).start_watch(CLIENT, Bytes::new(), None, TIMEOUTS).await.unwrap();
 
     for (name, version) in [("a", 2), ("b", 3), ("c", 4), ("a", 5)] {
         cluster.put(name, version);
@@ -170,7 +171,7 @@ async fn watch_reports_new_writes_and_resumes_on_another_node() {
     cluster.put("d", 6);
 
     let mut watch =
-        cluster.at(TWO).start_watch(CLIENT, Bytes::new(), Some(&cursor), soon()).await.unwrap();
+        cluster.at(TWO).start_watch(CLIENT, Bytes::new(), Some(&cursor), TIMEOUTS).await.unwrap();
     assert_eq!(drain(&mut watch).await, [("d".to_owned(), 6)]);
     cluster.tasks.crash();
 }
@@ -178,7 +179,7 @@ async fn watch_reports_new_writes_and_resumes_on_another_node() {
 #[tokio::test(start_paused = true)]
 async fn watch_of_a_prefix_reports_only_its_keys() {
     let cluster = three_nodes(3);
-    let mut watch = cluster.at(ONE).start_watch(CLIENT, "a/".into(), None, soon()).await.unwrap();
+    let mut watch = cluster.at(ONE).start_watch(CLIENT, "a/".into(), None, TIMEOUTS).await.unwrap();
     for name in ["a", "a/1", "b/1", "a/2"] {
         cluster.put(name, 2);
     }
@@ -193,7 +194,7 @@ async fn watch_fails_if_reachable_members_do_not_cover_all_slots() {
 
     let started_at = Instant::now();
     let result =
-        cluster.at(ONE).start_watch(CLIENT, Bytes::new(), None, soon()).await.err().unwrap();
+        cluster.at(ONE).start_watch(CLIENT, Bytes::new(), None, TIMEOUTS).await.err().unwrap();
     assert_eq!(started_at.elapsed(), SECOND, "the watch waited for the members");
     let WatchError::Failed { kind: FailureKind::Unavailable, slots, failed } = result else {
         panic!("{result:?}")
@@ -203,7 +204,7 @@ async fn watch_fails_if_reachable_members_do_not_cover_all_slots() {
 
     cluster.down.lock().pop();
     assert!(
-        cluster.at(ONE).start_watch(CLIENT, Bytes::new(), None, soon()).await.is_ok(),
+        cluster.at(ONE).start_watch(CLIENT, Bytes::new(), None, TIMEOUTS).await.is_ok(),
         "two of each group of three are enough"
     );
     cluster.tasks.crash();
@@ -212,7 +213,8 @@ async fn watch_fails_if_reachable_members_do_not_cover_all_slots() {
 #[tokio::test(start_paused = true)]
 async fn watch_survives_the_start_of_a_change_but_not_moved_slots() {
     let cluster = three_nodes(2);
-    let mut watch = cluster.at(ONE).start_watch(CLIENT, Bytes::new(), None, soon()).await.unwrap();
+    let mut watch =
+        cluster.at(ONE).start_watch(CLIENT, Bytes::new(), None, TIMEOUTS).await.unwrap();
     let first = watch.next(Instant::now()).await.unwrap().cursor.unwrap();
 
     let mut next = (*topology(2, 3, 3)).clone();
@@ -239,7 +241,7 @@ async fn watch_survives_the_start_of_a_change_but_not_moved_slots() {
     assert_eq!(cursor.epoch, Epoch(2));
 
     let mut resumed =
-        cluster.at(TWO).start_watch(CLIENT, Bytes::new(), Some(&first), soon()).await.unwrap();
+        cluster.at(TWO).start_watch(CLIENT, Bytes::new(), Some(&first), TIMEOUTS).await.unwrap();
     assert_eq!(
         drain(&mut resumed).await,
         [("a".to_owned(), 2)],
@@ -254,7 +256,7 @@ async fn watch_survives_the_start_of_a_change_but_not_moved_slots() {
         watch.next(Instant::now() + POLL_TIMEOUT * 2).await.unwrap_err(),
         WatchEnd::Gone(gone)
     );
-    let result = cluster.at(TWO).start_watch(CLIENT, Bytes::new(), Some(&cursor), soon()).await;
+    let result = cluster.at(TWO).start_watch(CLIENT, Bytes::new(), Some(&cursor), TIMEOUTS).await;
     assert_eq!(result.err().unwrap(), WatchError::Gone(gone));
     cluster.tasks.crash();
 }
@@ -407,7 +409,8 @@ async fn long_poll_reads_until_it_finds_the_reported_version() {
 #[tokio::test(start_paused = true)]
 async fn watch_of_rare_changes_keeps_up_with_the_log() {
     let cluster = three_nodes(3);
-    let mut watch = cluster.at(ONE).start_watch(CLIENT, "rare".into(), None, soon()).await.unwrap();
+    let mut watch =
+        cluster.at(ONE).start_watch(CLIENT, "rare".into(), None, TIMEOUTS).await.unwrap();
 
     // Overflow the log with unrelated changes while a single request is waiting.
     let log = cluster.stores[&ONE].changes();
@@ -433,7 +436,8 @@ async fn watch_of_rare_changes_keeps_up_with_the_log() {
 #[tokio::test(start_paused = true)]
 async fn starting_watch_buffers_at_most_one_page_per_member() {
     let cluster = three_nodes(1);
-    let mut watch = cluster.at(ONE).start_watch(CLIENT, Bytes::new(), None, soon()).await.unwrap();
+    let mut watch =
+        cluster.at(ONE).start_watch(CLIENT, Bytes::new(), None, TIMEOUTS).await.unwrap();
     let cursor = watch.next(Instant::now()).await.unwrap().cursor.unwrap();
     for n in 0..5 * CHANGES_PER_PAGE_MAX {
         cluster.put(&format!("k{n}"), 2);
@@ -441,13 +445,13 @@ async fn starting_watch_buffers_at_most_one_page_per_member() {
 
     cluster.down.lock().push(THREE);
     cluster.requests.store(0, Ordering::SeqCst);
-    let start = cluster.at(ONE).start_watch(CLIENT, Bytes::new(), Some(&cursor), soon());
+    let start = cluster.at(ONE).start_watch(CLIENT, Bytes::new(), Some(&cursor), TIMEOUTS);
     assert!(matches!(start.await, Err(WatchError::Failed { .. })));
     assert_eq!(cluster.requests.load(Ordering::SeqCst), 1);
 
     cluster.down.lock().clear();
     let mut watch =
-        cluster.at(ONE).start_watch(CLIENT, Bytes::new(), Some(&cursor), soon()).await.unwrap();
+        cluster.at(ONE).start_watch(CLIENT, Bytes::new(), Some(&cursor), TIMEOUTS).await.unwrap();
     let first = watch.next(Instant::now()).await.unwrap().changes.len();
     assert_eq!(
         first + drain(&mut watch).await.len(),

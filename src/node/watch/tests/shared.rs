@@ -12,7 +12,11 @@ pub(super) async fn shared_watches(
     let mut watches = Vec::new();
     for prefix in prefixes {
         watches.push(
-            cluster.at(ONE).start_watch(CLIENT, Bytes::from(*prefix), None, soon()).await.unwrap(),
+            cluster
+                .at(ONE)
+                .start_watch(CLIENT, Bytes::from(*prefix), None, TIMEOUTS)
+                .await
+                .unwrap(),
         );
     }
     assert!(join_all(watches.iter_mut().map(drain)).await.iter().all(Vec::is_empty));
@@ -67,7 +71,7 @@ async fn resumed_watch_moves_to_the_feed_under_writes_with_each_change_once() {
             sleep(SECOND).await;
             let mut watch = cluster
                 .at(ONE)
-                .start_watch(CLIENT, Bytes::new(), Some(&cursor), soon())
+                .start_watch(CLIENT, Bytes::new(), Some(&cursor), TIMEOUTS)
                 .await
                 .unwrap();
             let reported = drain(&mut watch).await;

@@ -18,7 +18,7 @@ async fn watch_ends_only_if_too_few_members_reply_and_its_cursor_stays_valid() {
         *cluster.down.lock() = vec![ONE];
         cluster.put("k", 2);
         let resumed =
-            cluster.at(TWO).start_watch(CLIENT, Bytes::new(), cursor.as_deref(), soon()).await;
+            cluster.at(TWO).start_watch(CLIENT, Bytes::new(), cursor.as_deref(), TIMEOUTS).await;
         assert_eq!(drain(&mut resumed.unwrap()).await, [("k".to_owned(), 2)]);
         cluster.tasks.crash();
     }
@@ -44,7 +44,7 @@ async fn cursor_is_gone_if_it_needs_a_dead_member_and_a_new_watch_does_not() {
 
     *cluster.down.lock() = vec![ONE];
     let resumed =
-        cluster.at(TWO).start_watch(CLIENT, Bytes::new(), cursor.as_deref(), soon()).await;
+        cluster.at(TWO).start_watch(CLIENT, Bytes::new(), cursor.as_deref(), TIMEOUTS).await;
     assert!(matches!(resumed, Err(WatchError::Gone(WatchGone::Forgotten(_)))));
     cluster.tasks.crash();
 }

@@ -15,7 +15,12 @@ async fn unread_resumed_watches_neither_starve_other_clients_nor_miss_changes() 
     }
 
     let begin = |client, cursor, seconds| {
-        cluster.at(ONE).start_watch(client, Bytes::new(), cursor, Instant::now() + SECOND * seconds)
+        cluster.at(ONE).start_watch(
+            client,
+            Bytes::new(),
+            cursor,
+            WatchTimeouts::each(SECOND * seconds),
+        )
     };
     let greedy = (0..100).map(|number| begin(["a", "b"][number % 2], Some(&*cursor), 60));
     let others = async {
@@ -57,5 +62,26 @@ async fn watches_of_nested_prefixes_share_each_change_and_take_small_updates() {
         assert_eq!(drain(watch).await.len(), 42);
     }
     assert_eq!(serializations.into_inner(), 8);
+    cluster.tasks.crash();
+}
+
+#[tokio::test(start_paused = true)]
+async fn members_get_their_full_timeout_after_a_watch_has_queued() {
+    let cluster = three_nodes(3);
+    let memory = &cluster.at(ONE).memory;
+    let all_readers =
+        (0..memory.readers_max(3)).map(|_| memory.reserve_for_reader(CLIENT, false, 3));
+    let all_readers = join_all(all_readers).await;
+    cluster.down.lock().extend([TWO, THREE]);
+
+    let started = cluster.at(ONE).start_watch(CLIENT, Bytes::new(), None, TIMEOUTS);
+    let (watch, ()) = tokio::join!(started, async {
+        sleep(SECOND * 9 / 10).await;
+        drop(all_readers);
+        sleep(SECOND * 3 / 10).await;
+        cluster.down.lock().clear();
+    });
+
+    assert_eq!(watch.err(), None);
     cluster.tasks.crash();
 }
