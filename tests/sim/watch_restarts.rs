@@ -140,8 +140,8 @@ impl<'a> SloppyWrite<'a> {
         })
     }
 
-    /// Writes while the watcher is away, and restarts `holders`. The watcher then reconnects, but is
-    /// away again when the other home replica receives the write and restarts in turn.
+    /// Writes while the watcher is away, and restarts `holders`. The watcher then reconnects, but
+    /// is away again when the other home replica receives the write and restarts in turn.
     ///
     /// Returns the version of the write, if it was acknowledged.
     async fn hide_from(

@@ -90,12 +90,12 @@ const CURSOR: ParameterKind<Cursor> = ParameterKind::new(
 /// plain read can still return the old one. To try it, run `curl -N localhost:8001/watch`.
 ///
 /// The watch is active as soon as the response starts. For every subsequent write that succeeds at
-/// `quorum` or above, it reports either that write or a later version of the same key. Events may be
-/// duplicated, and may arrive out of order if a node was unreachable or the client was slow, so
+/// `quorum` or above, it reports either that write or a later version of the same key. Events may
+/// be duplicated, and may arrive out of order if a node was unreachable or the client was slow, so
 /// compare versions before acting on them.
 ///
-/// Writes at `one` are also reported, unless the nodes that stored them restart first. Failed writes
-/// may be reported as well.
+/// Writes at `one` are also reported, unless the nodes that stored them restart first. Failed
+/// writes may be reported as well.
 ///
 /// Each event's `id` is a cursor. To resume without missing changes, send it to any node in the
 /// `cursor` parameter or the `Last-Event-ID` header (`EventSource` does this automatically). Each

@@ -178,8 +178,8 @@ fn check_head_size(request: &Request) -> Result<(), Problem> {
 }
 
 /// Whether requests for the path count toward the limit of concurrent requests. Health checks must
-/// not depend on load, and metrics matter most when a node is overloaded. Watches have a limit and a
-/// queue of their own, in which thousands of them may wait after a node has died.
+/// not depend on load, and metrics matter most when a node is overloaded. Watches have a limit and
+/// a queue of their own, in which thousands of them may wait after a node has died.
 fn needs_permit(path: &str) -> bool {
     !is_health_check(path) && !matches!(path, "/metrics" | "/watch")
 }

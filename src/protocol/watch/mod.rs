@@ -5,18 +5,19 @@
 //! version of a key if it is newer than the last one that it reported.
 //!
 //! **Guarantee.** If a write starts after the watch does, and a quorum acknowledges it, the watch
-//! reports that version of the key or a later one. If it cannot, it ends with [`WatchGone`]. A watch
-//! that resumes from a cursor reports every such write that was not reported before the cursor.
+//! reports that version of the key or a later one. If it cannot, it ends with [`WatchGone`]. A
+//! watch that resumes from a cursor reports every such write that was not reported before the
+//! cursor.
 //!
 //! Such a write is in the logs of a majority of the key's group, because a fallback logs its hints.
 //! A slot is *covered* while the watch follows enough logs without a gap to overlap every majority,
 //! for example two out of three. A watch ends as soon as one of its slots is no longer covered.
 //!
-//! **Weaker writes.** A write at level `one` may reach a single node. It appears in that node's log,
-//! and in those of replicas that receive it later through handoff or repair. A watch can miss it
-//! silently only after two restarts. First, the only node with the write restarts. Then, once that
-//! node counts toward coverage again, the next one to receive the write also restarts before the
-//! watch has read it.
+//! **Weaker writes.** A write at level `one` may reach a single node. It appears in that node's
+//! log, and in those of replicas that receive it later through handoff or repair. A watch can miss
+//! it silently only after two restarts. First, the only node with the write restarts. Then, once
+//! that node counts toward coverage again, the next one to receive the write also restarts before
+//! the watch has read it.
 //!
 //! **Restarts.** A restarted member is followed from the end of its new log. Its old log may have
 //! held changes that the watch never saw, so the member counts toward coverage again only after the
