@@ -254,7 +254,8 @@ def test_copies(default_proxy: DefaultProxy, tmp_path: pathlib.Path) -> None:
     store_many([node.http], KEYS, threads=1)
     # Caddy asks the node to compress its responses, so only random values make them long.
     assert all(node.put(f"random/{number}", os.urandom(CUT_AFTER_BYTES // 2)).ok for number in range(4))
-    check(node.put("=formula", b"\xff\0", ttl="1h").ok and node.put('a,"b"', b"c\r\n", {"Content-Type": "text/plain"}).ok, "keys are stored")
+    assert node.put("=formula", b"\xff\0", ttl="1h").ok
+    assert node.put('a,"b"', b"c\r\n", {"Content-Type": "text/plain"}).ok
 
     for extension in ("csv", "ndjson"):
         file = tmp_path / f"all.{extension}"

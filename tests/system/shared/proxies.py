@@ -9,7 +9,12 @@ import nginx
 from cluster import WORK, Client, free_ports, spawn, unpacked, wait_until
 
 # The Debian package and the command of each proxy.
-PROGRAMS = {"nginx": ("nginx", "nginx"), "caddy": ("caddy", "caddy"), "apache": ("apache2-bin", "apache2"), "haproxy": ("haproxy", "haproxy")}
+PROGRAMS = {
+    "nginx": ("nginx", "nginx"),
+    "caddy": ("caddy", "caddy"),
+    "apache": ("apache2-bin", "apache2"),
+    "haproxy": ("haproxy", "haproxy"),
+}
 
 APACHE = """
 LoadModule mpm_event_module {modules}/mod_mpm_event.so
