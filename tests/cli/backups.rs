@@ -139,6 +139,20 @@ fn backup_after_an_interrupted_one_has_the_writes_in_between() {
 }
 
 #[test]
+fn interrupted_backups_do_not_pile_up() {
+    let fixture = Fixture::new();
+    let complete = fixture.backup("old", &[]);
+    fixture.state.lock().refuses_second_part = true;
+
+    for _ in 0..3 {
+        assert_eq!(fixture.try_backup("new", &[]).0, 1);
+    }
+
+    assert!(complete.exists());
+    assert_eq!(fs::read_dir(fixture.dir.path()).unwrap().count(), 2);
+}
+
+#[test]
 fn backup_fails_if_its_address_leads_to_another_cluster_midway() {
     let fixture = Fixture::new();
     fixture.state.lock().successor = Some("other");

@@ -51,6 +51,7 @@ pub(super) async fn run(
     // This file only serves as a lock that keeps other backups out of the directory.
     let _lock = PartFile::create(&dir.join("running"))?;
 
+    delete_interrupted_backups(dir, &cluster.id)?;
     let mut backup = ClusterBackup::create(dir, cluster.id, SystemClock.wall_ms())?;
     while backup.manifest.parts.is_empty() || backup.manifest.next.is_some() {
         let (part, end) = next_part(&backup, host).await?;
@@ -88,6 +89,20 @@ pub(super) async fn run(
         "the backup is incomplete: {gaps}; {}",
         start_members_advice(&health)
     )))
+}
+
+/// Frees the space of the cluster's interrupted backups, without which this one might fail too.
+fn delete_interrupted_backups(dir: &Path, cluster_id: &str) -> Result<(), CliError> {
+    let (mut backups, _) = ClusterBackup::list_directory(dir)?;
+    backups.retain(|backup| backup.is_managed_for(cluster_id));
+
+    // Without a complete backup, the latest attempt may have the only copy of some keys.
+    let has_complete = backups.iter().any(|backup| backup.manifest.complete);
+    let interrupted = backups.iter().filter(|backup| !backup.manifest.finished);
+    for backup in interrupted.skip(usize::from(!has_complete)) {
+        fs::remove_dir_all(&backup.path).map_err(|e| CliError::for_path(&backup.path, e))?;
+    }
+    Ok(())
 }
 
 /// Deletes the cluster's older backups, retaining as many as `--keep` specifies.

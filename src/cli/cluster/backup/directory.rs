@@ -203,6 +203,13 @@ impl ClusterBackup {
         Ok((newest_first(backups), errors))
     }
 
+    /// Whether a backup of this cluster may delete this one. It never deletes one that the user has
+    /// renamed, or one of another cluster, which this cluster may be about to be restored from.
+    pub(super) fn is_managed_for(&self, cluster_id: &str) -> bool {
+        self.manifest.cluster_id == cluster_id
+            && self.path.ends_with(self.manifest.directory_name())
+    }
+
     pub(super) fn save(&mut self, now_ms: u64) -> Result<(), CliError> {
         self.manifest.updated_ms = now_ms;
         self.manifest.complete = self.manifest.describe_gaps().is_none();
@@ -254,14 +261,8 @@ pub(super) fn backups_to_prune<'a>(
     let mut complete_kept = 0;
     let mut incomplete_kept = 0;
 
-    for backup in backups {
-        // Never delete a backup that the user has renamed. Also skip backups of other clusters,
-        // because this cluster may be a new one that is about to be restored from them.
-        let ClusterBackup { path, manifest } = backup;
-        if manifest.cluster_id != cluster_id || !path.ends_with(manifest.directory_name()) {
-            continue;
-        }
-
+    for backup in backups.iter().filter(|backup| backup.is_managed_for(cluster_id)) {
+        let manifest = &backup.manifest;
         let is_superseded = !manifest.complete && complete_kept > 0;
         let kept = if manifest.complete { &mut complete_kept } else { &mut incomplete_kept };
         if *kept >= keep || is_superseded {
