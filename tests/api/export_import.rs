@@ -313,7 +313,7 @@ async fn invalid_lines_are_reported_and_the_others_imported() {
         line(
             &json!({"key": "gone", "value": "v", "version": "0000000000050000-1-0", "expires_at_ms": 6}),
         ),
-        line(&json!({"key": "gone", "value": "v", "expires_at_ms": 6})),
+        line(&json!({"key": "gone", "value": "v", "expires_at_ms": 1_700_000_000_000_u64})),
         line(&json!({"key": "a", "value": "2"})),
         line(&json!({"key": "c", "value": "3", "ttl": "1h"})),
     ];
@@ -398,7 +398,7 @@ async fn older_value_does_not_return_after_the_newer_one_expired() {
 async fn expired_line_without_a_version_replaces_the_earlier_value() {
     let cluster = Cluster::single().await;
     let node = cluster.at(1);
-    let body = "key,value,expires_at_ms\nk,earlier,\nk,later,7\n";
+    let body = "key,value,expires_at_ms\nk,earlier,\nk,later,1700000000000\n";
 
     for (query, expected_status) in
         [("", 404), ("?linearizable=true", 404), ("?if_absent=true", 200)]

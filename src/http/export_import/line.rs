@@ -14,6 +14,8 @@ use crate::http::request::parameter::{BASE64, ParameterKind, TTL, VALUE_TYPE};
 /// The prefix of a base64-encoded content type. A CSV export encodes a content type if a
 /// spreadsheet might otherwise evaluate it as a formula.
 pub(super) const BASE64_TYPE_PREFIX: &str = "base64:";
+/// A time in 1973. A lower expiry time is in seconds, or is meant as "never".
+const EXPIRY_MS_MIN: u64 = 100_000_000_000;
 const CHECKSUM_MISMATCH: &str = "checksum: the row was changed after it was exported. Spreadsheets \
     reformat numbers and dates when they save a file. To store the rows as they are now, import \
     the file with restamp=true";
@@ -253,6 +255,13 @@ impl LineFields {
         }
         if self.ttl.is_some() && self.expires_at_ms.is_some() {
             return Err(LineError::invalid("ttl: must not be combined with expires_at_ms"));
+        }
+        // An expired line deletes its key, which a mistaken unit must not do.
+        if self.expires_at_ms.is_some_and(|ms| ms < EXPIRY_MS_MIN) {
+            return Err(LineError::invalid(
+                "expires_at_ms: must be in milliseconds since 1970; omit it if the value never \
+                 expires",
+            ));
         }
 
         let ttl = self.ttl.as_ref().map(|text| parse_field("ttl", &TTL, text)).transpose()?;

@@ -134,8 +134,8 @@ fn line_without_version_is_a_new_write() {
         entry_of(new("v", Ttl::from_ms(60_000)), None)
     );
     assert_eq!(
-        entry(r#"{"key":"k","value":"v","expires_at_ms":5}"#),
-        entry_of(new("v", None), Some(5))
+        entry(r#"{"key":"k","value":"v","expires_at_ms":1700000000000}"#),
+        entry_of(new("v", None), Some(1_700_000_000_000))
     );
     assert_eq!(entry(r#"{"key":"k","deleted":true}"#), entry_of(NewContent::Tombstone, None));
 
@@ -164,6 +164,8 @@ fn invalid_lines_are_rejected_with_a_reason() {
         (format!(r#"{{"key":"k","value":"{long}"}}"#), Code::ValueTooLarge, ""),
         (r#"{"key":"k","value":"v","deleted":true}"#.to_owned(), Code::BadLine, "deleted: "),
         (r#"{"key":"k","deleted":true,"ttl":"1s"}"#.to_owned(), Code::BadLine, "deleted: "),
+        (r#"{"key":"k","value":"v","expires_at_ms":0}"#.to_owned(), Code::BadLine, "expires_at_ms: "),
+        (r#"{"key":"k","value":"v","expires_at_ms":1900000000}"#.to_owned(), Code::BadLine, "expires_at_ms: "),
         (r#"{"key":"k","value":"v","ttl":"soon"}"#.to_owned(), Code::BadLine, "ttl: "),
         (
             r#"{"key":"k","value":"v","ttl":"1s","expires_at_ms":1}"#.to_owned(),
