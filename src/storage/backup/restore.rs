@@ -32,7 +32,8 @@
 //! - The expiry and tombstone lists have no checksums, so they are rebuilt from the records.
 //! - When root restores into another user's directory, that user becomes the owner of the new
 //!   files.
-//! - The directory is marked as secured if the backup is, or if the node's settings include a CA.
+//! - The directory is marked as secured if the backup is or contains access tokens, or if the
+//!   node's settings include a CA.
 //! - The directory contains a `restoring` marker until everything is on disk. While it exists, no
 //!   node starts, and another restore starts over.
 
@@ -65,7 +66,7 @@ use crate::startup::data_dir::{
 };
 use crate::startup::page_check;
 use crate::startup::renewal::{RetainedData, delete_promises};
-use crate::tables::singletons;
+use crate::tables::{singletons, tokens};
 
 /// When a single-node cluster is restored, the node gets a random writer number (its ID within
 /// versions) from a range of this size, above all assigned numbers. The range is small enough to
@@ -86,7 +87,7 @@ pub struct RestoreOptions {
     pub now_ms: u64,
     /// The highest feature level that restoring a single-node cluster may enable.
     pub features_max: Option<FeatureLevel>,
-    /// Whether the node's settings include a CA. Backups of releases up to 0.13.0 do not record it.
+    /// Whether the node's settings include a CA.
     pub has_ca: bool,
 }
 
@@ -422,6 +423,10 @@ impl Restore<'_> {
         delete_promises(&conn, &retention).map_err(|e| self.sqlite_error(&e))?;
         rebuild_expiry_and_tombstone_lists(&conn, TokenSeed::for_cluster(metadata.cluster))
             .map_err(|e| self.sqlite_error(&e))?;
+
+        // Backups of releases up to 0.13.0 do not say whether the node was secured, but only a
+        // secured cluster has access tokens.
+        let has_no_tokens = tokens::load(&conn).is_ok_and(|list| list.entries().0.is_empty());
         conn.close().map_err(|(_, e)| self.sqlite_error(&e))?;
 
         let identity = Identity {
@@ -433,7 +438,7 @@ impl Restore<'_> {
         Ok((
             RestoreSummary {
                 members: topology.members.len(),
-                secured: metadata.secured || self.options.has_ca,
+                secured: metadata.secured || self.options.has_ca || !has_no_tokens,
                 about: metadata,
                 instance,
                 rebuilding,

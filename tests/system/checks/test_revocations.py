@@ -15,6 +15,7 @@ import pytest
 from cluster import Answer, Client, Cluster, Node, check, create_token, program, run, wait_until
 from faults.disks import fill, small_disk
 from faults.sick import injected
+from release import PREVIOUS, Release
 
 # A new instance replaces a member that has been down for a minute.
 REPLACED_SECONDS = 60 + 60
@@ -144,6 +145,20 @@ def test_restore() -> None:
             node.start().wait_ready()
         listed = {one["name"]: one["revoked"] for one in node.ask("GET", "/tokens").json()["tokens"]}
         check(listed == {"script": False, "leaked": True}, "the token list is unchanged")
+
+
+def test_restore_of_previous_release(tmp_path: pathlib.Path) -> None:
+    """A backup of a secured node needs its CA, even if its release did not record that."""
+    release = Release(PREVIOUS, tmp_path)
+    with contextlib.closing(Cluster(1, rf=1, executable=release.program)) as cluster:
+        cluster.start_for_load(is_secured=True)
+        file = str(tmp_path / "backup.db")
+        a3(cluster.nodes[0], "backup", "--node", file)
+
+    summary = run(program(), "restore", file, "--data-dir", str(tmp_path / "restored"))
+
+    check("CLUSTER_CA=" in summary, "the restore says that the node needs its CA")
+    check((tmp_path / "restored" / "ca-ids").exists(), "the directory is marked as secured")
 
 
 def test_all_lost() -> None:
