@@ -199,6 +199,7 @@ async fn write(machine: &Machine, key: &Key) -> Option<Version> {
         content: NewContent::Tombstone,
         level: Level::Quorum,
         deadline: (Instant::now() + TIMEOUT).into(),
+        first_attempt_ms: None,
     };
     node.write(Write::Plain(put)).await.ok().map(|receipt| receipt.version)
 }

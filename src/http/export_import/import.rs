@@ -182,11 +182,7 @@ pub(super) async fn import(State(api): Api, request: Request) -> Result<Json<Imp
         (_, Some(true)) => WriteMode::Linearizable,
         _ => WriteMode::Quorum,
     };
-    let attempt = match new_writes {
-        // With two copies, only a retry takes a conditional write away from a proposer that hangs.
-        WriteMode::IfAbsent => api.request_timeout,
-        WriteMode::Quorum | WriteMode::Linearizable => api.request_timeout.max(ATTEMPT_TIMEOUT_MIN),
-    };
+    let attempt = attempt_timeout(new_writes, api.request_timeout);
     let options = Options { restamp, new_writes, is_admin, attempt };
 
     let run = async {
@@ -212,6 +208,14 @@ pub(super) async fn import(State(api): Api, request: Request) -> Result<Json<Imp
         result = Box::pin(run) => result,
     };
     import_response(result, tally.into_inner())
+}
+
+fn attempt_timeout(new_writes: WriteMode, request_timeout: Duration) -> Duration {
+    match new_writes {
+        // With two copies, only a retry takes a conditional write away from a proposer that hangs.
+        WriteMode::IfAbsent => request_timeout,
+        WriteMode::Quorum | WriteMode::Linearizable => request_timeout.max(ATTEMPT_TIMEOUT_MIN),
+    }
 }
 
 fn check_uncompressed(headers: &HeaderMap) -> Result<(), Problem> {

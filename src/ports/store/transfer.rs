@@ -20,7 +20,8 @@ pub enum MergeLogging {
     /// still on its way here, and that will then be acknowledged without being stored again.
     Logged,
     /// For a slot that this node is gaining. Its records would push recent changes out of the log,
-    /// and no watch relies on a new replica before the topology change has completed.
+    /// and no watch needs them: in the old group, this node counts at most through its hints, which
+    /// are logged.
     Unlogged,
 }
 
