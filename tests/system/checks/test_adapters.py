@@ -1,4 +1,4 @@
-"""Random concurrent calls of Keyv, express-session and Django match a model on the default cluster, while nodes fail and return."""
+"""Random concurrent calls of Keyv, express-session and Django match a model on the default cluster, while nodes fail and lose responses."""
 
 import argparse
 import collections
@@ -30,6 +30,8 @@ PHASES = ("healthy", "kill", "heal", "pause", "heal")
 PHASE_SECONDS = 2
 LIFETIME = 3600
 SHORT_LIFETIME = 3
+# In every phase, running nodes lose a write's response at this interval, in seconds.
+DROP_INTERVAL = 0.3
 POLLS_MAX = 40
 CLIENT_TIMEOUT = 4
 REPLY_TIMEOUT = 120
@@ -185,12 +187,17 @@ def run_phases(cluster: Cluster, processes: dict[str, list[Process]], seed: int,
 
     def inject(phase: str) -> None:
         start = time.monotonic()
+        nodes = rng.sample([1, 2, 3], 3)
         if phase == "heal":
             cluster.heal()
         elif phase != "healthy":
-            getattr(cluster, phase)(rng.randint(1, 3))
+            getattr(cluster, phase)(nodes.pop())
             faults.onsets.append((start, time.monotonic()))
             faults.outages.append((start, math.inf))
+
+        for node in itertools.islice(itertools.cycle(nodes), round(PHASE_SECONDS / DROP_INTERVAL)):
+            cluster.drop(node)
+            time.sleep(DROP_INTERVAL)
 
     for number, phase in enumerate(PHASES):
         names = [f"{phase}-{number}-{index}" for index in range(key_count)]
@@ -200,7 +207,8 @@ def run_phases(cluster: Cluster, processes: dict[str, list[Process]], seed: int,
         all_keys += keys
 
     # On an overloaded machine, any node may stall. A call that has timed out shows when.
-    stalls = [(call.start, call.start + CLIENT_TIMEOUT) for key in all_keys for call in key.calls if call.has_failed]
+    timeouts = [call for key in all_keys for call in key.calls if call.has_failed and "overtaken" not in str(call.result)]
+    stalls = [(call.start, call.start + CLIENT_TIMEOUT) for call in timeouts]
     faults.onsets += stalls
     faults.outages += stalls
     return all_keys, faults
