@@ -12,7 +12,7 @@
 const session = require("express-session");
 const { PendingWrites, clampTtl, hashIfTooLong } = require("./lib/adapters.js");
 const check = require("./lib/check.js");
-const { isTransient } = require("./lib/errors.js");
+const { isTransient, repeatIfOvertaken } = require("./lib/errors.js");
 const { GatheredCalls } = require("./lib/gather.js");
 const { connect } = require("./lib/store.js");
 const { now } = require("./lib/time.js");
@@ -251,13 +251,14 @@ class SessionStore extends session.Store {
    */
   async #save(id, json, ttl) {
     const key = this.#key(id);
-    await this.#store.put(key, json, { ttl, contentType: "application/json" });
+    const options = { ttl, contentType: "application/json" };
+    await repeatIfOvertaken(() => this.#store.put(key, json, options));
 
     const [hasEnded] = await Promise.all([
       this.#gathered.exists(key + MARKER),
       this.#deleteCopy(key),
     ]);
-    if (hasEnded) await this.#store.delete(key);
+    if (hasEnded) await this.#gathered.delete(key);
   }
 
   /** @param {string} id */

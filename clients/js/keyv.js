@@ -58,6 +58,7 @@ class KeyvStore extends EventEmitter {
   #prefix;
   #ownsStore;
   #pendingSets = new PendingWrites();
+  #pendingDeletes = new PendingWrites();
   #setFailedAt = -Infinity;
 
   /** @param {{store?: import("./index.js").Store, prefix?: string}} options */
@@ -148,9 +149,11 @@ class KeyvStore extends EventEmitter {
    */
   async #put(name, key, value, ttl) {
     const options = { ttl: ttl && ttl < Infinity ? clampTtl(ttl / 1000) : undefined };
+    const isHashed = name !== this.#namespacePrefix + key;
+    await this.#pendingDeletes.settled(name);
 
     try {
-      if (name === this.#namespacePrefix + key) await this.#gathered.put(name, value, options);
+      if (!isHashed) await this.#gathered.put(name, value, options);
       else
         await this.#gathered.put(name, check.json([key, String(value)]), {
           ...options,
@@ -162,7 +165,7 @@ class KeyvStore extends EventEmitter {
       if (!(error instanceof StoreError && error.status === 413)) throw error;
 
       this.#warn(`a value is too large, so it is not cached: ${error.message}`);
-      await this.#store.delete(name); // Otherwise reads would return the outdated value.
+      await this.#gathered.delete(name); // Otherwise reads would return the outdated value.
       return false;
     }
   }
@@ -174,6 +177,14 @@ class KeyvStore extends EventEmitter {
    */
   async delete(key) {
     const name = this.#key(key);
+    return this.#pendingDeletes.track(name, this.#remove(name, key));
+  }
+
+  /**
+   * @param {string} name
+   * @param {string} key
+   */
+  async #remove(name, key) {
     const prefix = this.#namespacePrefix;
     await this.#pendingSets.settled(name);
 

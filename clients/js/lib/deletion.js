@@ -8,6 +8,7 @@
 const { sha256 } = require("./adapters.js");
 const { isTransient } = require("./errors.js");
 const { randomId } = require("./platform.js");
+const { now } = require("./time.js");
 
 /** @import { GatheredCalls } from "./gather.js" */
 /** @typedef {{hasWon: boolean, nextVersion?: string}} Round */
@@ -26,6 +27,12 @@ const ROUNDS_MAX = 5;
  */
 const orElse = (call, fallback) =>
   call.catch((error) => (isTransient(error) ? fallback : Promise.reject(error)));
+
+/**
+ * Returns the part of a version that only plain writes change.
+ * @param {string} version
+ */
+const baseOf = (version) => version.replace(/-\w+$/, "");
 
 /**
  * Lamport's splitter on two keys: a lone caller gets the claim, and of several, at most one does.
@@ -66,7 +73,8 @@ class Claim {
 
   /** @param {string} key */
   #write(key) {
-    return this.#calls.put(key, "", { ttl: CLAIM_TTL, consistency: "quorum" });
+    // A retry would adopt the version of a rival's write if their values were equal.
+    return this.#calls.put(key, randomId(), { ttl: CLAIM_TTL, consistency: "quorum" });
   }
 
   /** @param {string} key */
@@ -103,7 +111,7 @@ class Deletion {
       version = nextVersion;
     }
 
-    await this.#calls.delete(this.#key);
+    await this.#deleteUnconditionally(version);
     return false;
   }
 
@@ -141,7 +149,7 @@ class Deletion {
 
     // A loser deletes too, because the race may have no winner.
     if (current === version || current === "unknown") {
-      await this.#calls.delete(this.#key);
+      await this.#deleteUnconditionally(version);
       return { hasWon: hasClaim && current === version };
     }
 
@@ -151,6 +159,26 @@ class Deletion {
     // the replicas now say otherwise.
     const { isDeleted, nextVersion } = await orElse(resend(), { isDeleted: false });
     return { hasWon: hasClaim && isDeleted, nextVersion };
+  }
+
+  /**
+   * An ordinary retry could erase a value that someone has set after seeing the key gone.
+   * @param {string} version The last version that the key was seen to have.
+   */
+  async #deleteUnconditionally(version) {
+    const deadline = now() + this.#calls.timeout;
+    for (;;) {
+      try {
+        return await this.#calls.deleteOnce(this.#key);
+      } catch (error) {
+        if (!isTransient(error) || !error.mayBeApplied) throw error;
+
+        // If a node has reported the failure, a tombstone may have too few copies.
+        const current = await orElse(this.#calls.versionOf(this.#key, "quorum"), version);
+        if (current ? baseOf(current) !== baseOf(version) : !error.status) return;
+        if (now() >= deadline) throw error;
+      }
+    }
   }
 }
 

@@ -107,6 +107,24 @@ function withOutcome(error, mayBeApplied) {
  */
 const isTransient = (error) => error instanceof StoreError && error.isTransient;
 
+// How often a write is sent as a new request, if its retries keep being overtaken.
+const FRESH_REQUESTS_MAX = 3;
+
+/**
+ * Runs a plain write that must take effect, even if that undoes an update on top of an attempt.
+ * @template T
+ * @param {() => Promise<T>} write
+ */
+async function repeatIfOvertaken(write) {
+  for (let count = 1; ; count++) {
+    try {
+      return await write();
+    } catch (error) {
+      if (Object(error).code !== "overtaken" || count === FRESH_REQUESTS_MAX) throw error;
+    }
+  }
+}
+
 module.exports = {
   ConditionFailed,
   IncompleteResponse,
@@ -115,6 +133,7 @@ module.exports = {
   StoreError,
   closedError,
   isTransient,
+  repeatIfOvertaken,
   setMessage,
   withOutcome,
 };

@@ -6,7 +6,7 @@
 "use strict";
 
 const check = require("./check.js");
-const { ConditionFailed, isTransient } = require("./errors.js");
+const { ConditionFailed, isTransient, repeatIfOvertaken } = require("./errors.js");
 const { batch, didNotFit } = require("./many.js");
 const rest = require("./rest.js");
 const { attemptTimeoutOf } = require("./retries.js");
@@ -123,6 +123,8 @@ class GatheredCalls {
   #reads;
   #writes;
   #conditionalDeletes;
+  #singleDeletes;
+  #singleDeleteOptions;
 
   /**
    * @param {Store} store
@@ -136,6 +138,14 @@ class GatheredCalls {
     this.#reads = new Queue(store);
     this.#writes = new Queue(store);
     this.#conditionalDeletes = new Queue(store, { timeout: this.#conditionalTimeout });
+    // A linearizable write is applied once, however often it is sent.
+    this.#singleDeleteOptions = { stopsIfUncertain: transport?.consistency !== "linearizable" };
+    this.#singleDeletes = new Queue(store, this.#singleDeleteOptions);
+  }
+
+  /** The client's timeout in seconds, or 0 if it is wrapped. */
+  get timeout() {
+    return directTransport(this.#store)?.timeout ?? 0;
   }
 
   /**
@@ -209,12 +219,27 @@ class GatheredCalls {
    * @returns {Promise<void>}
    */
   delete(key) {
-    return this.#writes.add({
-      key,
-      alone: () => this.#store.delete(key),
-      operation: ({ consistency }) => operation("delete", key, rest.levelOfWrite({}, consistency)),
-      decode: () => undefined,
-    });
+    const call = deleteCall(key, () => this.#store.delete(key));
+    return repeatIfOvertaken(() => this.#writes.add(call));
+  }
+
+  /**
+   * Fails rather than repeat an attempt that may have been applied, once that attempt can no longer
+   * arrive. A wrapped client retries as usual.
+   * @param {string} key
+   */
+  async deleteOnce(key) {
+    const transport = directTransport(this.#store);
+    if (!transport) return this.delete(key);
+
+    const request = rest.write("DELETE", key, {}, transport.consistency);
+    const alone = () => transport.request(request, this.#singleDeleteOptions);
+    try {
+      await this.#singleDeletes.add(deleteCall(key, alone));
+    } catch (error) {
+      if (isTransient(error)) await transport.link.heldWrites.waitForRelease(key);
+      throw error;
+    }
   }
 
   /**
@@ -245,6 +270,18 @@ class GatheredCalls {
  * @param {object} fields
  */
 const operation = (op, key, fields) => ({ op, key: check.batchKey(key), ...fields });
+
+/**
+ * @param {string} key
+ * @param {Call["alone"]} alone
+ * @returns {Call}
+ */
+const deleteCall = (key, alone) => ({
+  key,
+  alone,
+  operation: ({ consistency }) => operation("delete", key, rest.levelOfWrite({}, consistency)),
+  decode: () => undefined,
+});
 
 /** @param {unknown} error */
 function notDeleted(error) {

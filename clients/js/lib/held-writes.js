@@ -97,6 +97,14 @@ class HeldWrites {
   }
 
   /**
+   * Waits until the writes of this key that are abandoned now can no longer be applied.
+   * @param {string} key
+   */
+  async waitForRelease(key) {
+    await sleep(this.#releaseTime([key]) - now());
+  }
+
+  /**
    * Returns a ticket if a write of these keys has to wait. The caller must pass it to `leave`.
    * @param {string[]} keys
    * @param {string} [blindMethod]

@@ -72,6 +72,8 @@ async function batch(transport, operations, sendOptions, listener) {
   const pending = [...encoded.keys()];
   /** The indexes of the writes that have had an attempt with an unknown outcome. */
   const uncertain = new Set();
+  /** The operations below this index have had an attempt. */
+  let attemptedCount = 0;
   let batchSize = 0;
   let batchSizeMax = KEYS_MAX;
   /** @type {rest.Request} */
@@ -82,17 +84,24 @@ async function batch(transport, operations, sendOptions, listener) {
     inspect,
   };
 
+  /** @param {StoreError} error */
+  const mayRetry = (error) =>
+    error.isTransient && !(error.mayBeApplied && sendOptions?.stopsIfUncertain);
+
   /** @param {any} result */
-  const isFinal = (result) => isDone(result) || Boolean(listener && !errorOf(result).isTransient);
+  const isFinal = (result) => isDone(result) || Boolean(listener && !mayRetry(errorOf(result)));
 
   function fill() {
     let length = encoded[pending[0]].length;
     for (batchSize = 1; batchSize < Math.min(batchSizeMax, pending.length); batchSize++) {
+      // A node takes every write in a retry for one that has had an attempt.
+      if (request.firstAttemptAt !== undefined && pending[batchSize] >= attemptedCount) break;
       length += encoded[pending[batchSize]].length;
       if (length > LENGTH_MAX) break;
     }
 
     const indexes = pending.slice(0, batchSize);
+    attemptedCount = Math.max(attemptedCount, indexes[batchSize - 1] + 1);
     if (isWrite) request.writtenKeys = indexes.map((index) => operations[index].key);
     request.body = `{"ops":[${indexes.map((index) => encoded[index])}]}`;
   }

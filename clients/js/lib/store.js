@@ -2,7 +2,7 @@
 "use strict";
 
 const check = require("./check.js");
-const { ConditionFailed, StoreError, withOutcome } = require("./errors.js");
+const { ConditionFailed, StoreError, repeatIfOvertaken, withOutcome } = require("./errors.js");
 const { keyOf } = require("./keys.js");
 const { Lease, elect } = require("./lock.js");
 const { batch, entries, pages, readMany } = require("./many.js");
@@ -359,10 +359,8 @@ class Store {
     let count = 0;
     try {
       for await (const items of pages(this.#transport, prefix, {})) {
-        await this.#writeMany(
-          items.map((item) => ({ op: "delete", key: keyOf(item) })),
-          options,
-        );
+        const operations = items.map((item) => ({ op: "delete", key: keyOf(item) }));
+        await repeatIfOvertaken(() => this.#writeMany(operations, options));
         count += items.length;
       }
     } catch (error) {

@@ -18,6 +18,8 @@ const { ValueSizes } = require("./value-sizes.js");
  * @typedef {object} SendOptions
  * @property {number} [timeout]
  * @property {boolean} [failFast]
+ * @property {boolean} [stopsIfUncertain] Whether a write ends with the first attempt that may have
+ *   been applied.
  * @property {AbortSignal} [signal]
  * @property {number} [firstNode] The node to try first.
  * @property {(response: Response) => void} [onResponse] Called for every response, even errors.
@@ -368,6 +370,7 @@ class Transport {
 
           link.identity.onFailure(node);
           attempts.onFailure(error, now(), elapsed);
+          if (error.mayBeApplied && sendOptions.stopsIfUncertain) throw withOutcome(error, true);
           spareTime = attempts.spareTime(now());
           if (error.code === "mistimed") continue;
           // Retrying after `close()` would keep the process from exiting.

@@ -74,6 +74,15 @@ test("a delete follows a set that was not awaited", async (t) => {
   assert.deepEqual(await Promise.all([cache.set("key", "old"), cache.delete("key")]), [true, true]);
 });
 
+test("a set follows a delete that was not awaited", async (t) => {
+  const [, cache] = pairOf(KeyvStore, t, {});
+  await cache.set("key", "old");
+
+  assert.deepEqual(await Promise.all([cache.delete("key"), cache.set("key", "new")]), [true, true]);
+
+  assert.equal(await cache.get("key"), "new");
+});
+
 test("a delete leaves a tombstone after a set that may still arrive", async (t) => {
   const deleted = [];
   const [, cache] = pairOf(KeyvStore, t, { put: () => Promise.reject(unavailable(true)), delete: (_, key) => deleted.push(key) });

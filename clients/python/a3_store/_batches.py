@@ -57,7 +57,12 @@ async def run(
     limit = OPERATIONS_MAX
 
     def fill() -> None:
-        batch[:] = _take_until_full(operations[key] for key in itertools.islice(pending, limit))
+        keys: Iterable[str] = itertools.islice(pending, limit)
+        if request.first_attempt_at is not None:
+            # A node takes every write in a retry for one that has had an attempt.
+            keys = itertools.takewhile(attempted_keys.__contains__, keys)
+
+        batch[:] = _take_until_full(operations[key] for key in keys)
         request.body = json_bytes({"ops": batch})
         request.keys = list(itertools.islice(pending, len(batch))) if is_write else ()
         attempted_keys.update(request.keys)
@@ -85,7 +90,7 @@ async def run(
         for key, result in zip(sent_keys, outcomes, strict=True):
             if isinstance(result, StoreError):
                 pending.appendleft(key)
-                if result.may_be_applied:
+                if is_write and result.may_be_applied:
                     request.first_attempt_at = request.first_attempt_at or sent_at
                 if result.is_transient:
                     failure = result

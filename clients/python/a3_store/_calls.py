@@ -23,7 +23,7 @@ from ._requests import (
     WriteOptions,
 )
 from ._responses import Entry, Json, Response
-from ._retries import backoff
+from ._retries import backoff, repeat_if_overtaken
 from ._transport import Transport
 from ._watches import Change, Mirror, Watch
 
@@ -382,7 +382,7 @@ class Calls:
         self, keys: Iterable[str], level: Consistency | None, on_receipt: Callback = None
     ) -> None:
         operations = {key: _batches.operation("delete", key) for key in keys}
-        await self._write_many(operations, level, on_receipt)
+        await repeat_if_overtaken(lambda: self._write_many(operations, level, on_receipt))
 
     async def _write_many(
         self, operations: dict[str, Json], level: Consistency | None, on_receipt: Callback

@@ -47,8 +47,10 @@ class ClusterClock:
         """Returns the header that lets a node recognize the attempts since that time, if any."""
         if first_attempt_at is None:
             return {}
+        return {FIRST_ATTEMPT_HEADER: str(self.earliest_ms(first_attempt_at))}
 
+    def earliest_ms(self, sent_at: float) -> int:
+        """Returns the cluster's earliest time for an attempt that was sent at this local time."""
         # Nodes accept attempts from a clock that is ahead by up to the margin.
         margin = 0 if self._is_learned else DEADLINE_MARGIN
-        sent_at = max(first_attempt_at + self._offset - margin, 0)
-        return {FIRST_ATTEMPT_HEADER: str(int(1000 * sent_at))}
+        return int(1000 * max(sent_at + self._offset - margin, 0))

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from . import _requests as requests
+from ._clock import monotonic
 from ._errors import StoreError, closed_error
 from ._fallback import with_fallback
 from ._io import T, run_sync
@@ -48,6 +49,11 @@ def _version_of(store: Store, key: str) -> str:
     return _or_else(read, UNKNOWN)
 
 
+def _base_of(version: str) -> str:
+    """Returns the part of a version that only plain writes change."""
+    return version.rsplit("-", 1)[0]
+
+
 class Claim:
     """Lamport's splitter on two keys: a lone caller gets it, and of several, at most one does."""
 
@@ -74,7 +80,8 @@ class Claim:
         return _version_of(self._store, self._last_caller_key) == own_version
 
     def _write(self, key: str) -> str:
-        return self._store.put(key, b"", ttl=CLAIM_TTL, consistency="quorum")
+        # A retry would adopt the version of a rival's write if their values were equal.
+        return self._store.put(key, requests.new_id(), ttl=CLAIM_TTL, consistency="quorum")
 
 
 class Round(NamedTuple):
@@ -108,7 +115,7 @@ class Deletion:
             if version == ABSENT:
                 return has_won
 
-        self._delete_any_version()
+        self._delete_unconditionally(version)
         return False
 
     def _delete_version(self, version: str) -> Round:
@@ -134,7 +141,7 @@ class Deletion:
 
         # A loser deletes too, because the race may have no winner.
         if current in (version, UNKNOWN):
-            self._delete_any_version()
+            self._delete_unconditionally(version)
             return Round(has_claim and current == version)
 
         if not conditional.may_be_applied or (not has_claim and current == ABSENT):
@@ -159,9 +166,32 @@ class Deletion:
             return False, response.version or ABSENT
         return response.status < 300, ABSENT
 
-    def _delete_any_version(self) -> None:
+    def _delete_unconditionally(self, version: str) -> None:
+        """An ordinary retry could erase a value that someone has set after seeing the key gone."""
+        deadline = monotonic() + self._transport.settings.timeout
+        while True:
+            self._check_cluster()
+            request = requests.write("DELETE", self._key, {"consistency": "quorum"})
+            request.stops_if_uncertain = True
+            try:
+                run_sync(self._transport.request_key(request))
+                return
+            except StoreError as error:
+                if not (error.is_transient and error.may_be_applied):
+                    raise
+                if self._is_superseded(version, error):
+                    return
+                if monotonic() >= deadline:
+                    raise
+
+    def _is_superseded(self, version: str, error: StoreError) -> bool:
+        """Whether the failed delete, or another plain write, has replaced this version."""
         self._check_cluster()
-        self._store.delete(self._key, consistency="quorum")
+        current = _version_of(self._store, self._key)
+        # If a node has reported the failure, a tombstone may have too few copies.
+        if UNKNOWN in (version, current) or (current == ABSENT and error.status):
+            return False
+        return _base_of(current) != _base_of(version)
 
     def _check_cluster(self) -> None:
         """A deletion that began in a test cluster must not continue on real data."""

@@ -57,6 +57,8 @@ class Request:
     is_stream: bool = False
     is_renewal: bool = False
     """Whether this renews a lock, in which case it is retried until the lock expires."""
+    stops_if_uncertain: bool = False
+    """Whether this write ends with the first attempt that may have been applied."""
     may_be_applied: bool = False
     first_attempt_at: float | None = None
     """When the first attempt was sent that may have written any of the keys."""

@@ -2,10 +2,12 @@
 
 import random
 import sys
+from collections.abc import Callable
 
 from . import _redirects
 from ._clock import monotonic
 from ._errors import IncompleteResponse, StoreError, TooFewCopies, WrongAddress
+from ._io import Coro, T
 from ._routes import Routes
 from ._settings import Settings
 
@@ -13,6 +15,8 @@ from ._settings import Settings
 GRACE = 0.05
 # A retry is worth making with this many seconds left, however slowly its node has answered before.
 ANSWER_TIME_MAX = 0.25
+# How often a write is sent as a new request, if its retries keep being overtaken.
+FRESH_REQUESTS_MAX = 3
 
 
 def _how_to_start() -> str:
@@ -27,6 +31,17 @@ def _how_to_start() -> str:
 def backoff(attempt: int) -> float:
     """Returns an exponential delay with jitter, so that clients do not retry in lockstep."""
     return random.uniform(0.5, 1) * min(0.01 * 2.0 ** min(attempt, 10), 0.3)
+
+
+async def repeat_if_overtaken(write: Callable[[], Coro[T]]) -> T:
+    """Runs a plain write that must take effect, even if that undoes an update on top of it."""
+    for _ in range(FRESH_REQUESTS_MAX - 1):
+        try:
+            return await write()
+        except StoreError as error:
+            if error.code != "overtaken":
+                raise
+    return await write()
 
 
 def _helpfulness(error: StoreError) -> int:

@@ -143,6 +143,8 @@ class Transport:
                     if isinstance(error, self.final_errors) or routes is not self.routes:
                         raise
                     delay = attempts.on_failure(error, elapsed)
+                    if request.stops_if_uncertain and error.may_be_applied:
+                        raise
                     self._log_retry(error)
                     if on_slow and was_slow:
                         on_slow(error)

@@ -20,14 +20,16 @@ from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 from django.core.exceptions import ImproperlyConfigured
 from django.db import router
 
+from . import _requests as requests
 from ._calls import Calls
 from ._deletion import Deletion
 from ._errors import ConditionFailed, StoreError, TooFewCopies, log
-from ._fallback import with_fallback
+from ._fallback import may_be_built_on, with_fallback
 from ._io import Coro, run_sync
 from ._reads import read
 from ._requests import KEY_BYTES_MAX, TTL_MAX, Consistency
 from ._responses import Entry
+from ._retries import repeat_if_overtaken
 from ._store import Store, connect
 
 SESSION_PREFIX = "django.contrib.sessions.cache"
@@ -96,8 +98,12 @@ def _encode(value: object) -> bytes:
     return b"%d" % value if type(value) is int else pickle.dumps(value, pickle.HIGHEST_PROTOCOL)
 
 
+def _is_counter(value: bytes) -> bool:
+    return not value.startswith(pickle.PROTO)
+
+
 def _decode(value: bytes) -> Any:
-    return pickle.loads(value) if value.startswith(pickle.PROTO) else int(value)
+    return int(value) if _is_counter(value) else pickle.loads(value)
 
 
 class Cache(BaseCache):
@@ -160,7 +166,32 @@ class Cache(BaseCache):
         return True
 
     def _put_encoded(self, name: str, encoded: bytes, ttl: float | None) -> None:
-        self._write(lambda calls, level: calls.put(name, encoded, ttl=ttl, consistency=level))
+        transport = self._store._transport
+        request = requests.write("PUT", name, {"consistency": "linearizable"}, encoded, ttl=ttl)
+
+        def send(calls: Calls) -> Coro[object]:
+            return calls._write(request, {})
+
+        def overwrite(_: StoreError) -> None:
+            self._put_at_quorum(name, encoded, ttl)
+
+        def fall_back(error: StoreError) -> None:
+            # Overwriting a counter could undo an `incr`. That one has just reached a majority, so
+            # a replay is likely to, and its idempotency key applies it only once.
+            if _is_counter(encoded) and may_be_built_on(transport, request):
+                with_fallback(transport, send, overwrite)
+            else:
+                overwrite(error)
+
+        with_fallback(transport, send, fall_back)
+
+    def _put_at_quorum(self, name: str, encoded: bytes, ttl: float | None) -> None:
+        try:
+            self._store.put(name, encoded, ttl=ttl, consistency="quorum")
+        except StoreError as error:
+            # This write or a concurrent one has been stored, and updated or deleted since.
+            if error.code != "overtaken":
+                raise
 
     def _save_session(
         self, key: Any, encoded: bytes, ttl: float | None, version: int | None
@@ -177,7 +208,7 @@ class Cache(BaseCache):
             # The put would wait for this anyway, and the check must be as recent as possible.
             run_sync(transport.routes.held_writes.wait_for_release([name], transport.io))
             if self._store.exists(name):
-                self._store.put(name, encoded, ttl=ttl, consistency="quorum")
+                self._put_at_quorum(name, encoded, ttl)
                 self._delete_if_logged_out(key, version)
 
         entry, stored_version = run_sync(read(transport, name, transport.settings.consistency))
@@ -194,7 +225,8 @@ class Cache(BaseCache):
     def _delete_if_logged_out(self, key: Any, version: int | None) -> None:
         """Follows an unconditional save, which could otherwise outlive the logout's marker."""
         if self._store.exists(self._logout_marker(key, version)):
-            self._store.delete(self._key(key, version), consistency="quorum")
+            name, calls = self._key(key, version), self._store._calls
+            run_sync(repeat_if_overtaken(lambda: calls.delete(name, consistency="quorum")))
 
     def add(
         self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
@@ -228,7 +260,7 @@ class Cache(BaseCache):
             # If the first try has stored the value, it may have reached only one replica.
             is_new = entry is None or (first_error.may_be_applied and entry.value == encoded)
             if is_new:
-                self._store.put(name, encoded, ttl=ttl, consistency="quorum")
+                self._put_at_quorum(name, encoded, ttl)
             return is_new
 
         try:
@@ -308,7 +340,11 @@ class Cache(BaseCache):
 
         values = {self._key(key, version): _encode(value) for key, value in data.items()}
         try:
-            self._write(lambda calls, level: calls.put_many(values, ttl=ttl, consistency=level))
+            self._write(
+                lambda calls, level: repeat_if_overtaken(
+                    lambda: calls.put_many(values, ttl=ttl, consistency=level)
+                )
+            )
         except StoreError as error:
             if error.status != 413:
                 raise

@@ -36,6 +36,12 @@ export function closedError(): StoreError;
  */
 export function isTransient(error: unknown): error is StoreError;
 /**
+ * Runs a plain write that must take effect, even if that undoes an update on top of an attempt.
+ * @template T
+ * @param {() => Promise<T>} write
+ */
+export function repeatIfOvertaken<T>(write: () => Promise<T>): Promise<T>;
+/**
  * Node.js prints an error's stack, which has its own copy of the message.
  * @param {Error} error
  * @param {string} message
