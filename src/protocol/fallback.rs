@@ -14,10 +14,9 @@
 //! replied. A fallback whose floor is too far ahead to restamp above it counts as failed, so that a
 //! suspected home replica can take its place.
 //!
-//! The floors are kept in memory. The disk has only the clock reservation, which is at least as
-//! high as all of them, so earlier releases can still open the database. After a restart, every
-//! floor starts at that reservation, which is safe because a higher floor only causes more
-//! restamps.
+//! The floors are kept in memory, and the disk has only the clock reservation, which is at least as
+//! high as all of them. After a restart, every floor starts at that reservation. This is safe
+//! because a higher floor only causes more restamps, and those end once the clocks have passed it.
 
 use a3_types::{Hlc, ReplicaReply, Slot, Version};
 

@@ -133,8 +133,8 @@ impl Batch<'_> {
         self.save_handoff_floors()
     }
 
-    /// Raises the clock reservation to the handoff floors. They cannot have a row of their own,
-    /// because earlier releases take an unknown name in the `facts` table for damage.
+    /// Raises the clock reservation to the handoff floors. They need no row of their own, because
+    /// any timestamp that is at least as high can stand for them after a restart.
     fn save_handoff_floors(&self) -> rusqlite::Result<()> {
         let conn = &self.engine.conn;
         // A damaged reservation may have been higher. Only the clock knows what to replace it with.
