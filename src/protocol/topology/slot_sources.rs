@@ -9,6 +9,14 @@
 //! - A new instance that is being *rebuilt* must recover everything that its predecessor
 //!   acknowledged. In each of its write sets, it fetches from a majority of the other replicas,
 //!   because every such write is on at least one of them.
+//! - A slot that the new instance only *gains* in a pending change is different. Its old group has
+//!   taken part in every write, and the change cannot complete before the new instance has caught
+//!   up. The rebuild therefore fetches only what any rebuild guarantees, the strict writes and the
+//!   purge floor, for which one of two old replicas is enough. If it needed both, it could wait for
+//!   a dead member whose removal waits for the rebuild.
+//!
+//! The rebuild cannot skip a gained slot altogether. A node whose disk was rolled back may keep its
+//! instance, and then the change may have completed on the strength of its earlier report.
 //!
 //! A catch-up may use fewer sources if the leaving member has been down for a long time. One replica
 //! out of two is then enough, once the group's fallback has delivered its hints to it
@@ -46,6 +54,12 @@ struct SourceQuorum {
 impl SourceQuorum {
     fn majority_of(replicas: WriteSet) -> Self {
         let replies_needed = majority(replicas.len());
+        Self { replicas, replies_needed, replies_needed_if_one_dead: replies_needed }
+    }
+
+    /// Needs the fewest replies that include a member of every majority.
+    fn overlapping_every_majority_of(replicas: WriteSet) -> Self {
+        let replies_needed = replicas.len() + 1 - majority(replicas.len());
         Self { replicas, replies_needed, replies_needed_if_one_dead: replies_needed }
     }
 }
@@ -88,17 +102,18 @@ impl SlotSources {
 
     /// Returns the replicas from which `me` must copy a slot after starting over as a new instance.
     pub fn for_rebuild(placement: &Placement, me: NodeNum) -> Self {
-        let mut sets: SmallVec<[SourceQuorum; 2]> = SmallVec::new();
-        for (index, set) in placement.write_sets.iter().enumerate() {
-            let others = other_replicas(set, me);
-            match (set.contains(&me), others.len()) {
-                (true, 0) => {}
-                (true, _) => sets.push(SourceQuorum::majority_of(others)),
-                // This replica is gaining the slot, so the earlier writes are on the old replicas.
-                (false, _) if index == 0 => sets.push(SourceQuorum::majority_of(others)),
-                (false, _) => {}
-            }
+        if !placement.was_home(me) {
+            let before = placement.write_sets.iter().take(1).cloned();
+            let quorums = before.map(SourceQuorum::overlapping_every_majority_of);
+            return Self::new(quorums.collect(), placement);
         }
+
+        let own_sets = placement.write_sets.iter().filter(|set| set.contains(&me));
+        let mut sets: SmallVec<[SourceQuorum; 2]> = own_sets
+            .map(|set| other_replicas(set, me))
+            .filter(|others| !others.is_empty())
+            .map(SourceQuorum::majority_of)
+            .collect();
 
         if sets.is_empty() {
             // This node was the only replica. Fall back to the nodes that are gaining the slot,
@@ -260,11 +275,20 @@ mod tests {
         let moving = placement(&[&[1, 2, 3], &[3, 4, 5]]);
         let gets = SlotSources::for_rebuild(&moving, NodeNum(4));
         assert!(!is_enough(&gets, &[3, 5]));
-        assert!(!is_enough(&gets, &[1, 2]));
+        assert!(is_enough(&gets, &[1, 2]), "the old replicas take part in every write");
         assert!(is_enough(&gets, &[2, 3, 5]));
 
         let gives = SlotSources::for_rebuild(&moving, NodeNum(1));
         assert!(is_enough(&gives, &[2, 3]));
         assert!(!is_enough(&gives, &[3, 4]));
+    }
+
+    /// n5 is dead and leaving, and its removal waits for n4 as the slot's old fallback.
+    #[test]
+    fn rebuild_of_a_gained_slot_needs_one_of_two_old_replicas() {
+        let gains = SlotSources::for_rebuild(&placement(&[&[1, 5], &[1, 4]]), NodeNum(4));
+
+        assert!(is_enough(&gains, &[1]));
+        assert!(!is_enough(&gains, &[]));
     }
 }

@@ -163,6 +163,7 @@ async fn recovery_completes_the_running_rebuild_but_no_later_one() {
     assert!(!world.routing.is_rebuilding());
     assert!(!world.store.disk.lock().identity.rebuilding);
 
+    world.sources.set(3, |_, _| Err(PeerError::Unreachable));
     world.routing.set_rebuilding(true);
     let later = tokio::time::timeout(Duration::from_secs(60), world.transfer.rebuild()).await;
     assert!(later.is_err(), "the disk may have rolled back since the recovery");
