@@ -39,8 +39,16 @@ pub(crate) fn initial_rf(seed: u64) -> Option<u8> {
 /// Returns the slots that the first joining node would get. The keys are chosen from them, so that
 /// they move.
 pub(crate) fn moving_slots(seed: u64, topology: &Topology) -> BTreeSet<Slot> {
-    let number = topology.members.len() as u16 + 1;
-    let newcomer = Announcement {
+    let newcomer = announcement(seed, topology.members.len() as u16 + 1, topology.rf);
+    let after = (spare_count(seed) > 0)
+        .then(|| begin(topology, &TopologyRequest::Join(newcomer)))
+        .and_then(Result::ok);
+    after.iter().flat_map(Topology::moving_slots).collect()
+}
+
+/// Returns a request to join that gets the same slots as the one that this machine would send.
+pub(crate) fn announcement(seed: u64, number: u16, rf: u8) -> Announcement {
+    Announcement {
         node: NodeNum(number),
         instance: InstanceId(SimRng::new(seed, 8).uuid()),
         zone: zone(seed, number),
@@ -48,14 +56,9 @@ pub(crate) fn moving_slots(seed: u64, topology: &Topology) -> BTreeSet<Slot> {
         mesh_address: String::new(),
         http_address: String::new(),
         cluster_size: 1,
-        rf: topology.rf,
+        rf,
         features: FeatureLevel::SUPPORTED,
-    };
-
-    let after = (spare_count(seed) > 0)
-        .then(|| begin(topology, &TopologyRequest::Join(newcomer)))
-        .and_then(Result::ok);
-    after.iter().flat_map(Topology::moving_slots).collect()
+    }
 }
 
 /// Returns the initial zone of a node. Some runs have no zones.

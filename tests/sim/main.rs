@@ -33,6 +33,7 @@ mod disk;
 mod faults;
 mod full_disks;
 mod healing;
+mod hindered_changes;
 mod history;
 mod hybrid_clocks;
 mod idempotency;
@@ -164,6 +165,7 @@ const REQUIRED_EVENTS: &[&str] = &[
     "clocks: an import from the future was rejected",
     "full disks: every replica rejected a write",
     "full disks: a preempted request was retried",
+    "full disk in a change: Finished",
     "degradation: Firewall",
     "degradation: Frozen",
     "degradation: Full",
@@ -314,6 +316,10 @@ async fn run_phases_after_recovery(world: &Arc<World>, clocks_corrected_at: Inst
         availability::run(world, clocks_corrected_at).await?;
         recover_and_check(world).await?;
     }
+    if hindered_changes::is_enabled(world) {
+        hindered_changes::run(world, clocks_corrected_at).await?;
+        recover_and_check(world).await?;
+    }
 
     Ok(())
 }
@@ -343,6 +349,7 @@ fn seed_filter() -> fn(u64) -> bool {
         Ok("counters") => |seed| counters::is_enabled(&world(seed)),
         Ok("crowds") => |seed| world(seed).has_contention(),
         Ok("full") => |seed| full_disks::is_enabled(&world(seed)),
+        Ok("hindered") => |seed| hindered_changes::is_enabled(&world(seed)),
         Ok("hints") => |seed| late_hints::is_enabled(&world(seed)),
         Ok("partial") => |seed| partial_listings::is_enabled(&world(seed)),
         Ok("purges") => |seed| world(seed).grace.is_some(),
@@ -357,8 +364,8 @@ fn seed_filter() -> fn(u64) -> bool {
         Ok("watches") => watch::is_enabled,
         Ok(other) => panic!(
             "unknown SIM_ONLY={other}; expected aging, availability, batches, changes, clocks, \
-             counters, crowds, full, hints, imports, listings, operator, partial, purges, retries, \
-             rivals, sickness, sites, succession, tokens or watches"
+             counters, crowds, full, hindered, hints, imports, listings, operator, partial, purges, \
+             retries, rivals, sickness, sites, succession, tokens or watches"
         ),
         Err(_) => |_| true,
     }

@@ -143,6 +143,11 @@ impl PeerHealthTable {
         Arc::clone(&self.health_view.read())
     }
 
+    /// Whether a member reports that it has no space for values.
+    pub(crate) fn has_full_disk(&self, node: NodeNum) -> bool {
+        self.health_view.read().has_degradation(node, Degradation::DiskFull)
+    }
+
     /// Whether writes to this node's disk are hanging.
     pub(crate) fn is_own_disk_frozen(&self) -> bool {
         self.is_disk_frozen.load(Ordering::Relaxed)

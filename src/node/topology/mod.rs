@@ -1,5 +1,6 @@
 //! The drivers that create and change the topology. The current one is kept in `shared::routing`.
 
+mod advice;
 pub mod bootstrap;
 pub mod change;
 pub mod consensus;

@@ -21,6 +21,8 @@ pub struct PlanView {
     pub spread: SlotDistribution,
     /// The members that are down or not ready, and must return before the change can finish.
     pub waits_for: Vec<NodeNum>,
+    /// The members with a full disk on which the change may have to store records.
+    pub needs_space_on: Vec<NodeNum>,
     /// The members that are running but not ready, such as one that is rebuilding.
     pub not_ready: Vec<NodeNum>,
     /// How many bytes each member is expected to fetch, in the order of `transfer.parts`.
@@ -56,6 +58,8 @@ pub struct MemberProgress {
     /// How many keys have been transferred so far, and their size including values.
     pub keys: u64,
     pub bytes: u64,
+    /// Whether the member has a slot that it cannot fetch or store for now.
+    pub is_stalled: bool,
     /// Why the member did not report its progress.
     pub error: Option<String>,
 }

@@ -130,6 +130,11 @@ pub trait DiskAccess: Send + Sync + 'static {
         StorageHealth::default()
     }
 
+    /// Whether there is space for the values of a slot transfer.
+    fn accepts_transferred_values(&self) -> bool {
+        true
+    }
+
     fn set_time(&self, _: Hlc) {}
 
     fn set_aside(&self) {}

@@ -216,6 +216,11 @@ impl<A: DiskAccess> TransferStore for ModelStore<A> {
         entries: Vec<(Token, SlotEntry)>,
         logging: MergeLogging,
     ) -> StoreFuture<()> {
+        let mut records = entries.iter().flat_map(|(_, (_, record, _))| record);
+        if !self.accepts_transferred_values() && records.any(|record| !record.is_tombstone()) {
+            return ready(Err(StoreError::DiskFull)).boxed();
+        }
+
         let access = self.0.clone();
         self.change(move |disk| {
             for (_, (key, record, register)) in &entries {

@@ -10,7 +10,8 @@
 //! - The target is not a home replica, because it left or the slot moved, or it will not be one
 //!   after the pending topology change. In the latter case, the replicas that gain the slot may
 //!   have caught up before the hint is delivered.
-//! - This node is leaving, and the target is unreachable. No hint may be left on this node.
+//! - This node is leaving, and the target is unreachable or full. No record may be left on this
+//!   node alone ([`outlives_leaver`]).
 //!
 //! Invariants:
 //! - At most one delivery to each target runs at a time.
@@ -69,6 +70,23 @@ pub fn is_rerouted(
     placement.groups().all(|group| {
         let is_delivered = group.homes.contains(&target) && has_record(target);
         is_delivered || group.shortfall(Level::Quorum, &has_record) == 0
+    })
+}
+
+/// Whether a member may leave without delivering a hint, because only full disks are in the way.
+///
+/// If the hint counted toward a quorum, the change's catch-up brings its write to the new group.
+/// The leave waits only because the hint may be the sole copy of a write at `one`, so a copy on
+/// another disk is enough. The hint must not be deleted, because the old group needs it after an
+/// abort.
+pub fn outlives_leaver(
+    placement: &Placement,
+    has_record: impl Fn(NodeNum) -> bool,
+    has_full_disk: impl Fn(NodeNum) -> bool,
+) -> bool {
+    placement.write_sets.last().is_some_and(|homes| {
+        homes.iter().any(|home| has_record(*home))
+            && homes.iter().all(|home| has_record(*home) || has_full_disk(*home))
     })
 }
 

@@ -11,8 +11,8 @@
 
 use a3_types::limits::{MEMBERS_MAX, REPLICATION_FACTOR_MAX, WEIGHT_MAX, ZONE_BYTES_MAX};
 use a3_types::{
-    Announcement, Epoch, FeatureLevel, Member, NodeNum, PendingChange, Topology, TopologyChange,
-    WriterId,
+    Announcement, Degradation, Epoch, FeatureLevel, Member, NodeNum, PendingChange, Topology,
+    TopologyChange, WriterId,
 };
 
 use crate::topology::group::tolerates_one_dead_replica;
@@ -67,6 +67,12 @@ pub enum InvalidChange {
          write: start {down} first or repair the disk, or see a3 status"
     )]
     StopsSlots { slots: usize, down: String },
+    #[error(
+        "the change would make {slots} of 256 slots unavailable, because {}: {}",
+        Degradation::DiskFull.describe(*node),
+        Degradation::DiskFull.advice(*node)
+    )]
+    DiskFull { slots: usize, node: NodeNum },
     #[error(
         "the change would make {slots} of 256 slots unavailable while members are not ready: \
          wait for {members}, or see a3 status"

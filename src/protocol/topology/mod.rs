@@ -4,6 +4,7 @@ pub mod bootstrap;
 mod bootstrap_conflict;
 pub mod change;
 pub mod consensus;
+pub mod full_disk;
 pub mod group;
 pub mod planner;
 pub mod recovery;

@@ -80,6 +80,8 @@ pub(crate) struct Disk {
     full: AtomicBool,
     /// Whether only the reserved space is left, which is kept for promises and tombstones.
     rejects_values: AtomicBool,
+    /// Whether the node also knows that, and tells its peers. Its slot transfers then fail too.
+    is_at_watermark: AtomicBool,
     frozen: Mutex<Freeze>,
     /// Notified when a batch is on disk and not yet acknowledged.
     pub(crate) synced: Notify,
@@ -120,6 +122,7 @@ impl Disk {
             handoff_floors: Mutex::new(HandoffFloors::starting_at(Hlc::ZERO)),
             full: AtomicBool::default(),
             rejects_values: AtomicBool::default(),
+            is_at_watermark: AtomicBool::default(),
             frozen: Mutex::default(),
             synced: Notify::default(),
             sync_ms,
@@ -147,6 +150,16 @@ impl Disk {
 
     pub(crate) fn set_rejects_values(&self, rejects: bool) {
         self.rejects_values.store(rejects, Ordering::SeqCst);
+    }
+
+    /// Fills the disk up to its reserve, as clients do, or frees the space again.
+    pub(crate) fn set_at_watermark(&self, is_reached: bool) {
+        self.set_rejects_values(is_reached);
+        self.is_at_watermark.store(is_reached, Ordering::SeqCst);
+    }
+
+    fn is_at_watermark(&self) -> bool {
+        self.is_at_watermark.load(Ordering::SeqCst)
     }
 
     fn has_space_for(&self, request: &ReplicaRequest) -> bool {
@@ -347,7 +360,12 @@ impl DiskAccess for SimStore {
             Some(since) if thaws_at > Some(Instant::now()) => since.elapsed(),
             _ => Duration::ZERO,
         };
-        StorageHealth { is_full: self.disk.is_full(), commit_delay, ..StorageHealth::default() }
+        let is_full = self.disk.is_full() || self.disk.is_at_watermark();
+        StorageHealth { is_full, commit_delay, ..StorageHealth::default() }
+    }
+
+    fn accepts_transferred_values(&self) -> bool {
+        !self.disk.is_at_watermark()
     }
 
     fn on_stored(&self, key: &Key, record: &Record) {

@@ -27,6 +27,7 @@ use crate::runtime::SimRng;
 use crate::violation::Verdict;
 use crate::world::{Machine, World};
 use crate::{changes, checks, faults};
+pub(crate) use procedures::{accept_loss_of, force_recovery};
 
 /// Identifies the operator's requests in the history.
 const OPERATOR: usize = 94;

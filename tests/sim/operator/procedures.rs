@@ -210,7 +210,11 @@ async fn recover(world: &World, random: &SimRng) -> Outcome {
 }
 
 /// Retries the recovery until it succeeds or a join makes it unnecessary by restoring the quorum.
-async fn force_recovery(world: &World, survivor: &Machine, lost: &BTreeSet<InstanceId>) -> Outcome {
+pub(crate) async fn force_recovery(
+    world: &World,
+    survivor: &Machine,
+    lost: &BTreeSet<InstanceId>,
+) -> Outcome {
     let (node, _) = survivor.node().ok_or("the surviving member has stopped")?;
     let deadline = Instant::now() + WAIT_TIMEOUT;
 
@@ -233,7 +237,7 @@ async fn force_recovery(world: &World, survivor: &Machine, lost: &BTreeSet<Insta
 
 /// Tells the checks that these disks are gone. If they held all replicas of a key, its purge floor
 /// is gone too.
-fn accept_loss_of(world: &World, lost: &[NodeNum]) {
+pub(crate) fn accept_loss_of(world: &World, lost: &[NodeNum]) {
     world.operator.has_lost_data.store(true, Ordering::SeqCst);
     for key in world.keys() {
         if world.write_sets(key).first().is_some_and(|set| set.iter().all(|n| lost.contains(n))) {

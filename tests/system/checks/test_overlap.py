@@ -5,6 +5,7 @@ import itertools
 import json
 import os
 import random
+import shutil
 import signal
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -12,7 +13,7 @@ from functools import partial
 from typing import NamedTuple
 
 import pytest
-from cluster import check, path_of, wait_until
+from cluster import Cluster, check, path_of, wait_until
 from dev_cluster import DevCluster, dev_cluster
 from history import History, in_parallel
 
@@ -378,6 +379,28 @@ def test_remove_dead() -> None:
         check_final_values(history)
 
 
+def test_remove_dead_of_lost_zone() -> None:
+    """Both members of a zone are lost. One is removed, the other is replaced as that change advises, and every key is served again."""
+    cluster = Cluster(count=5, rf=2, **SETTINGS)
+    for node, zone in zip(cluster.nodes, "aaabb", strict=True):
+        node.settings["ZONE"] = zone
+    n1, _, _, n4, n5 = cluster.nodes
+    keys = [f"key-{number}" for number in range(KEYS_PER_ROUND)]
+
+    with cluster:
+        check(all(n1.put(key, key).ok for key in keys), "all keys are written")
+        n4.kill()
+        n5.kill()
+        wait_until("the removal starts", lambda: n1.ask("POST", "/cluster/members/n5/leave").ok, PATIENCE, every=2)
+        wait_until("the change advises a replacement", lambda: b"a3 replace" in n1.ask("GET", "/cluster/change").body, PATIENCE, every=1)
+
+        shutil.rmtree(n4.data)
+        n4.start()
+
+        wait_until("the removal has ended", lambda: n1.ask("GET", "/cluster/change").status == 404, PATIENCE, every=1)
+        wait_until("every key is served", lambda: all(n1.get(key).body == key.encode() for key in keys), PATIENCE, every=1)
+
+
 @sizes("3x2", "5x2", "4x3")
 def test_drain_full(size: Size) -> None:
     """`a3 weight n2 0` finishes while n2's disk is full and hints wait for it."""
@@ -390,6 +413,85 @@ def test_drain_full(size: Size) -> None:
         succeed(cluster, f"weight n2 0 --yes --wait={PATIENCE}s")
 
         check_every_request_succeeds(history, "n2 is full and drained")
+
+
+def miss_writes_on_full_disk(history: History) -> list[str]:
+    keys = prepare_keys(history)
+    history.cluster.dev("fill", "n2")
+    wait_until("n1 knows of the full disk", lambda: "the disk of n2 is full" in history.cluster.a3("n1", "status").stdout, PATIENCE, every=0.5)
+    change_keys(history, running_nodes(history.cluster), keys)
+    return keys
+
+
+def check_listings_without_each_node(history: History) -> None:
+    """Listings repair nothing, and the full disk takes no hints, so a write that the change has left behind stays missing."""
+    cluster = history.cluster
+    for node in (node for node in running_nodes(cluster) if node != "n2"):
+        cluster.dev("cut", node)
+        history.successes.clear()
+
+        def is_listed() -> bool:
+            history.list_keys("n2")
+            return "listing" in history.successes
+
+        wait_until(f"the keys are listed without {node}", is_listed, PATIENCE, every=0.5)
+        history.check_answers(f"without {node}")
+        cluster.dev("heal", "--only=cut")
+
+
+@sizes("4x2", "5x2", "5x3")
+def test_change_with_full_disk(size: Size) -> None:
+    """A lower weight, a join and the full member's own leave all finish, although n2 cannot store the writes that it has missed."""
+    with cluster_of(size) as (cluster, history):
+        succeed(cluster, "weight n2 2 --yes --wait")
+        miss_writes_on_full_disk(history)
+
+        check("full" not in succeed(cluster, "plan weight n2 1"), "the plan has no warning about the disk")
+        succeed(cluster, "weight n2 1 --yes --wait=60s")
+        begin(cluster, "join")
+        wait_until_changed(cluster)
+        check_listings_without_each_node(history)
+
+        wait_until("the leave starts", lambda: cluster.a3("n1", "leave", "n2", "--yes").returncode == 0, PATIENCE, every=1)
+        wait_until_changed(cluster)
+        check_final_values(history)
+
+
+def test_fallback_changes_with_full_disk() -> None:
+    """A member of weight 0 becomes every slot's fallback, takes the hints for n2, and leaves again while n2 is still full."""
+    with cluster_of(Size(4, 2)) as (cluster, history):
+        for node in running_nodes(cluster):
+            succeed(cluster, f"zone {node} a --yes --wait")
+        keys = miss_writes_on_full_disk(history)
+
+        cluster.dev("add", "--zone=b", "--weight=0")
+        wait_until_changed(cluster)
+        check_listings_without_each_node(history)
+
+        change_keys(history, running_nodes(cluster), keys[::2])
+        check(hints_at(cluster, "n5"), "n5 holds hints for n2")
+        wait_until("the leave starts", lambda: cluster.a3("n1", "leave", "n5", "--yes").returncode == 0, PATIENCE, every=1)
+        wait_until_changed(cluster)
+        check_listings_without_each_node(history)
+
+
+def test_change_names_full_disk() -> None:
+    """A leave that gives slots to a full disk says so, promises no end, and finishes once there is space."""
+    advice = "delete keys, or give n2 a larger disk"
+    with cluster_of(Size(5, 3)) as (cluster, history):
+        miss_writes_on_full_disk(history)
+
+        check(advice in succeed(cluster, "plan leave n5"), "a3 plan warns of the disk")
+        succeed(cluster, "leave n5 --yes")
+
+        def names_disk() -> bool:
+            text = cluster.a3("n1", "change").stdout
+            return f"the disk of n2 is full: {advice}" in text and " left" not in text
+
+        wait_until("a3 change names the disk, and no remaining time", names_disk, PATIENCE, every=0.5)
+        cluster.dev("heal")
+        wait_until_changed(cluster)
+        check_final_values(history)
 
 
 def kill_two(cluster: DevCluster) -> None:

@@ -193,7 +193,15 @@ pub(in crate::cli) fn summary(change: &ChangeBody) -> String {
 
 /// A shorter version of [`summary`] that fits on a terminal's progress line.
 fn progress_line(change: &ChangeBody) -> String {
-    format!("{}{}", change.text, progress_details(change))
+    let line = format!("{}{}", change.text, progress_details(change));
+
+    // The reasons are too long for one line, and are of interest only if no end is in sight.
+    match change.waiting_for.first() {
+        Some(first) if change.eta_ms.is_none() => {
+            format!("{line}, waiting for {} (see a3 change)", first.node)
+        }
+        _ => line,
+    }
 }
 
 /// Formats a change's progress as clauses to append to a line, each starting with a comma.

@@ -1,7 +1,7 @@
 //! Converts the node's views of planned and running topology changes into REST documents.
 
 use a3_node::topology::views::{ChangeView, MemberProgress, PlanView};
-use a3_types::TopologyChange;
+use a3_types::{Degradation, TopologyChange};
 
 use super::estimate::ProgressEstimate;
 use crate::rest::NodeName;
@@ -39,6 +39,15 @@ impl From<PlanView> for PlanBody {
             }
         });
 
+        let space_warnings = view.needs_space_on.iter().map(|node| {
+            let problem = Degradation::DiskFull.describe(*node);
+            let remedy = Degradation::DiskFull.advice(*node);
+            format!(
+                "{problem}, and the change will wait until it can store records there: {remedy}"
+            )
+        });
+        let delay_warnings = delay_warnings.chain(space_warnings);
+
         let parts = view.transfer.parts.iter().zip(&view.bytes);
         // `parts` and `shares` list the same members in the same order, because even a leaving
         // member stays in the planned topology until the change is complete.
@@ -75,7 +84,7 @@ impl From<PlanView> for PlanBody {
 
 impl From<MemberProgress> for ChangeMemberBody {
     fn from(view: MemberProgress) -> Self {
-        let MemberProgress { node, slots, done, keys, bytes, error } = view;
+        let MemberProgress { node, slots, done, keys, bytes, error, .. } = view;
         Self { node: node.into(), slots, done, keys, bytes, error }
     }
 }

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct ProgressEstimate {
     pub(super) slots_per_second: f64,
-    /// `None` if a member did not report its progress, or if no slots are left to transfer.
+    /// `None` if a member is stalled or did not report, or if no slots are left to transfer.
     pub(super) remaining_time: Option<Duration>,
 }
 
@@ -49,12 +49,12 @@ impl ProgressEstimator {
         }
 
         let slots_per_second = newly_done as f64 / seconds;
-        let all_replied = view.members.iter().all(|m| m.error.is_none());
+        let all_advance = view.members.iter().all(|m| m.error.is_none() && !m.is_stalled);
         let remaining =
             Duration::try_from_secs_f64(total.saturating_sub(done) as f64 / slots_per_second).ok();
         Some(ProgressEstimate {
             slots_per_second,
-            remaining_time: remaining.filter(|remaining| all_replied && !remaining.is_zero()),
+            remaining_time: remaining.filter(|remaining| all_advance && !remaining.is_zero()),
         })
     }
 
@@ -86,7 +86,15 @@ mod tests {
             change: TopologyChange::Join { node },
             text: "n4 joins".to_owned(),
             slots: 100,
-            members: vec![MemberProgress { node, slots: 100, done, keys: 0, bytes: 0, error }],
+            members: vec![MemberProgress {
+                node,
+                slots: 100,
+                done,
+                keys: 0,
+                bytes: 0,
+                is_stalled: false,
+                error,
+            }],
             waiting_for: Vec::new(),
         }
     }
@@ -108,6 +116,10 @@ mod tests {
             (2.0, Some(Duration::from_secs(35)))
         );
         assert_eq!(estimate(at(2, 30, Some("it is down")), 10).unwrap().remaining_time, None);
+
+        let mut stalled = at(2, 30, None);
+        stalled.members[0].is_stalled = true;
+        assert_eq!(estimate(stalled, 10).unwrap().remaining_time, None);
 
         assert_eq!(estimate(at(3, 40, None), 20), None, "another change");
         assert_eq!(estimate(at(3, 20, None), 30), None, "progress went back: a new first sample");

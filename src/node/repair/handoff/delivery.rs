@@ -12,7 +12,7 @@ use a3_ports::{
     CallKind, Hint, PeerError, Refusal, ReplicaCall, ReplicaReply, ReplicaRequest, ReplicaResult,
     StoreError,
 };
-use a3_protocol::repair::handoff::{HintRoute, is_rerouted, route};
+use a3_protocol::repair::handoff::{HintRoute, is_rerouted, outlives_leaver, route};
 use a3_protocol::topology::ring::{Ring, WriteSet};
 use a3_types::limits::KEY_BYTES_MAX;
 use a3_types::{Key, NodeNum, Slot, SlotSet, Version};
@@ -42,7 +42,8 @@ pub(super) struct DeliveryResult {
     /// Whether a slot was skipped because its hints must be rerouted to replicas that are
     /// unreachable.
     pub(super) has_blocked_slot: bool,
-    /// The slots that were skipped for any reason, or in which a hint was not delivered.
+    /// The slots that were skipped for any reason, or in which a hint was not delivered. A hint
+    /// that this node may take along when it leaves does not count.
     pub(super) remaining_slots: SlotSet,
 }
 
@@ -157,7 +158,13 @@ impl<'a> HintDelivery<'a> {
             self.result.remaining_slots.insert(slot);
             self.result.has_blocked_slot |= !self.ring.placement(slot).remains_home(self.target);
         }
-        route
+
+        let bypasses_target = self.is_leaving() && self.parts.health.has_full_disk(self.target);
+        if route == HintRoute::Direct && bypasses_target { HintRoute::Rerouted } else { route }
+    }
+
+    fn is_leaving(&self) -> bool {
+        self.ring.topology().leaving_member() == Some(self.parts.me)
     }
 
     fn can_reach(&self, node: NodeNum) -> bool {
@@ -251,16 +258,18 @@ impl<'a> HintDelivery<'a> {
         let mut rerouted = 0;
         for SentHint { slot, key, version, route, acked_by } in hints {
             let placement = self.ring.placement(slot);
+            let has_record = |node| acked_by.contains(&node);
             match route {
                 HintRoute::Direct if !acked_by.is_empty() => direct += 1,
-                HintRoute::Rerouted
-                    if is_rerouted(placement, self.target, |node| acked_by.contains(&node)) =>
-                {
+                HintRoute::Rerouted if is_rerouted(placement, self.target, has_record) => {
                     rerouted += 1;
                 }
                 HintRoute::Direct | HintRoute::Rerouted => {
                     self.result.undelivered_hints += 1;
-                    self.result.remaining_slots.insert(slot);
+                    let is_full = |node| self.parts.health.has_full_disk(node);
+                    if !(self.is_leaving() && outlives_leaver(placement, has_record, is_full)) {
+                        self.result.remaining_slots.insert(slot);
+                    }
                     continue;
                 }
                 HintRoute::Blocked => continue,

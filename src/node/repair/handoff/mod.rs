@@ -4,7 +4,7 @@
 //! have accumulated (`delivery`). The replica thus catches up without waiting for anti-entropy.
 //!
 //! A hint is *rerouted* to its slot's home replicas if its target is no longer one of them, or if
-//! this node is leaving and cannot reach the target (`protocol::repair::handoff`).
+//! this node is leaving and the target is unreachable or full (`protocol::repair::handoff`).
 //!
 //! Invariants:
 //! - A hint is deleted only after its target has confirmed that the record or a newer one is on

@@ -8,10 +8,10 @@
 //!
 //! Invariants:
 //! - A change completes only after each home replica of such a slot has reported, under the current
-//!   epoch, that it has caught up.
-//! - A leaving member must have no hints from before the change, unless it has been down for a
-//!   minute (`TopologyConsensus::is_presumed_dead`) and cannot be asked. Its later hints count only
-//!   in the old group, and their writes have a quorum in the new one too.
+//!   epoch, that it has caught up. A replica with a full disk may rely on a substitute for that.
+//! - A leaving member must have passed on its hints from before the change, unless it has been down
+//!   for a minute (`TopologyConsensus::is_presumed_dead`) and cannot be asked. Its later hints
+//!   count only in the old group, and their writes have a quorum in the new one too.
 //! - No change starts while another one is pending (`protocol::topology::change`).
 
 mod features;
@@ -34,6 +34,7 @@ use a3_types::{Epoch, NodeNum, NodeState, Topology};
 use futures_util::future::join_all;
 use tokio::time::{MissedTickBehavior, interval};
 
+use super::advice;
 use super::consensus::TopologyConsensus;
 use super::transfer::SlotTransfer;
 use crate::access::AccessTokens;
@@ -156,9 +157,21 @@ impl ChangeDriver {
                 let request = PeerRequest::CatchUp { epoch: ring.epoch() };
                 self.parts.call_member(node, request, CALL_TIMEOUT).await
             };
-            (node, self.read_report(node, reply).await)
+            let report = self.read_report(node, reply).await;
+            (node, report.map_err(|missing| self.add_advice(ring, node, missing)))
         });
         join_all(requests).await
+    }
+
+    /// A member whose disk has no space at all cannot save the topology, and thus cannot report.
+    fn add_advice(
+        &self,
+        ring: &Ring,
+        node: NodeNum,
+        missing: MissingProgressReport,
+    ) -> MissingProgressReport {
+        let reason = advice::mention_full_disk(&self.parts, ring.topology(), node, missing.reason);
+        MissingProgressReport { reason, ..missing }
     }
 
     /// Extracts the progress report from a reply. If the epochs differ, the node with the older
@@ -252,6 +265,12 @@ impl ChangeDriver {
                 slots,
                 members: format_nodes(&states.not_ready),
             });
+        }
+        if let [node] = unhealthy[..]
+            && !states.down.contains(&node)
+            && self.parts.health.has_full_disk(node)
+        {
+            return Err(InvalidChange::DiskFull { slots, node });
         }
         Err(InvalidChange::StopsSlots { slots, down: format_nodes(&unhealthy) })
     }

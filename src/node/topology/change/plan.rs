@@ -5,12 +5,16 @@
 //! records; for the others it uses the totals that members report through gossip.
 
 use a3_ports::StoreTotals;
+use a3_protocol::peers::service::ServiceLevel;
 use a3_protocol::topology::change::{InvalidChange, TopologyRequest};
+use a3_protocol::topology::full_disk;
+use a3_protocol::topology::ring::Ring;
 use a3_protocol::topology::slot_moves::SlotMoves;
 use a3_protocol::topology::spread::SlotDistribution;
 use a3_types::{NodeNum, Slot, Topology};
 
 use super::{ChangeDriver, ChangeFailure};
+use crate::member_states::MemberStates;
 use crate::topology::views::PlanView;
 
 impl ChangeDriver {
@@ -41,8 +45,22 @@ impl ChangeDriver {
             transfer,
             spread: SlotDistribution::from_topology(&after),
             waits_for: self.change_cost(before, &after, &states).waits_for.into_iter().collect(),
+            needs_space_on: self.full_disks_in_the_way(&after, &states),
             not_ready: states.not_ready,
         })
+    }
+
+    /// Returns the members with a full disk on which the pending change may have to store records.
+    fn full_disks_in_the_way(&self, pending: &Topology, states: &MemberStates) -> Vec<NodeNum> {
+        let ring = Ring::new(pending.clone().into());
+        let dead_leaver = pending.leaving_member().filter(|node| states.down.contains(node));
+        let is_healthy = |node| self.service_level(node, states) == ServiceLevel::StoresHints;
+
+        let members = pending.members.iter().map(|member| member.node);
+        members
+            .filter(|node| self.parts.health.has_full_disk(*node))
+            .filter(|node| full_disk::needs_space(&ring, *node, dead_leaver, is_healthy))
+            .collect()
     }
 
     /// Estimates the size of each slot on a single replica, in bytes.

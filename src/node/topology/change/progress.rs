@@ -40,15 +40,16 @@ pub(super) fn blocking_reason(
     is_dead: bool,
 ) -> Option<String> {
     let is_leaving = topology.leaving_member() == Some(node);
+    let stuck = report.as_ref().ok().and_then(|status| status.stuck.as_ref());
+    let stuck = stuck.map_or_else(String::new, |reason| format!("; {reason}"));
+
     match report {
         Ok(status) if is_leaving && status.hints > 0 => {
-            Some(format!("it has {}", pluralize(status.hints, "undelivered hint")))
+            Some(format!("it has {}{stuck}", pluralize(status.hints, "undelivered hint")))
         }
         Ok(status) if is_leaving => status.stuck.clone(),
         Ok(status) if status.caught_up => None,
         Ok(status) => {
-            let stuck =
-                status.stuck.as_ref().map_or_else(String::new, |reason| format!("; {reason}"));
             Some(format!("it has caught up on {} of {} slots{stuck}", status.done, status.slots))
         }
         Err(failure) if is_leaving && is_dead && !failure.has_replied => None,
@@ -87,13 +88,15 @@ pub(super) fn change_view(
 
 fn member_progress(ring: &Ring, node: NodeNum, report: CatchUpReport) -> MemberProgress {
     match report {
-        Ok(CatchUpStatus { slots, done, keys, bytes, .. }) => {
-            MemberProgress { node, slots, done, keys, bytes, error: None }
+        Ok(CatchUpStatus { slots, done, keys, bytes, stuck, .. }) => {
+            let is_stalled = done < slots && stuck.is_some();
+            MemberProgress { node, slots, done, keys, bytes, is_stalled, error: None }
         }
         Err(MissingProgressReport { reason, .. }) => {
             // Even without a report, the topology tells us how much work the member has.
             let slots = slots_to_fetch(ring, node) as u64;
-            MemberProgress { node, slots, done: 0, keys: 0, bytes: 0, error: Some(reason) }
+            let error = Some(reason);
+            MemberProgress { node, slots, done: 0, keys: 0, bytes: 0, is_stalled: false, error }
         }
     }
 }

@@ -10,6 +10,9 @@
 //! The same goes for a slot that only gets another fallback. A write may be on n1 and, as a hint for
 //! n2, on the old fallback. A read of n2 and the new fallback would miss it, unless n2 has caught up.
 //!
+//! A replica that keeps a slot but has a full disk may leave its part to a substitute
+//! (`full_disk`).
+//!
 //! A member that regains a slot first clears its old data for it: leftover rows may belong to
 //! purged keys, the registers lack later promises, and an old floor would reject read repairs. A
 //! replica that is more than one epoch behind therefore rejects all requests, since it might have
@@ -31,14 +34,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use a3_ports::StoreError;
+use a3_ports::{PeerReply, PeerRequest, StoreError};
 use a3_protocol::topology::ring::Ring;
 use a3_protocol::topology::slot_sources::SlotSources;
-use a3_types::{Slot, SlotSet};
+use a3_types::{CatchUpStatus, NodeNum, Slot, SlotSet};
 use tokio::time::sleep;
 
-use super::SlotTransfer;
 use super::pending::PendingSlot;
+use super::{CALL_TIMEOUT, SlotTransfer};
 
 /// How often the node checks whether all members have activated an epoch.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -94,6 +97,27 @@ impl SlotTransfer {
         self.metrics.slots.set(0.0);
         self.status.lock().caught_up = result?;
         Ok(())
+    }
+
+    /// Returns a member's progress under this ring's epoch, or why it is unknown.
+    pub(super) async fn catch_up_status_of(
+        &self,
+        ring: &Ring,
+        node: NodeNum,
+    ) -> Result<CatchUpStatus, String> {
+        let epoch = ring.epoch();
+        let reply = if node == self.parts.me {
+            self.handle_catch_up(epoch).await
+        } else {
+            self.parts.call_member(node, PeerRequest::CatchUp { epoch }, CALL_TIMEOUT).await
+        };
+
+        match reply {
+            Ok(PeerReply::CaughtUp(status)) => Ok(status),
+            Ok(PeerReply::WrongEpoch { epoch }) => Err(self.align_epochs(ring, node, epoch).await),
+            Ok(_) => Err("it sent an unexpected reply".to_owned()),
+            Err(error) => Err(error.to_string()),
+        }
     }
 
     async fn drop_moved_slots(&self, ring: &Ring) -> Result<(), StoreError> {

@@ -7,13 +7,16 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
-use a3_ports::{PeerReply, PeerRequest};
+use a3_protocol::topology::recovery;
 use a3_protocol::topology::ring::Ring;
 use a3_protocol::topology::slot_sources::stand_in_for_dead_replica;
-use a3_types::{NodeNum, SlotSet};
+use a3_types::{NodeNum, Slot, SlotSet, Topology};
 
+use super::SlotTransfer;
 use super::pending::PendingSlot;
-use super::{CALL_TIMEOUT, SlotTransfer};
+use crate::member_states::MemberStates;
+use crate::shared::directory::Liveness;
+use crate::topology::advice;
 
 /// The slots in which a fallback may hold hints for the survivor, or why that is unknown.
 type HintedSlots = Result<SlotSet, String>;
@@ -50,14 +53,11 @@ impl SlotTransfer {
                 }
             };
             let obstacle = match report {
-                Ok(slots) => slots.contains(pending.slot).then(|| {
-                    "it is the fallback, and has undelivered hints for the surviving replica"
-                        .to_owned()
-                }),
-                Err(reason) => Some(format!(
-                    "it is the fallback, and may have hints: {reason}; start it, or use a3 replace \
-                     if it is lost too"
-                )),
+                Ok(slots) if slots.contains(pending.slot) => {
+                    Some(self.explain_undelivered_hints(ring, pending.slot, dead))
+                }
+                Ok(_) => None,
+                Err(reason) => Some(reason.clone()),
             };
 
             pending.awaited_fallback = obstacle.map(|reason| (fallback, reason));
@@ -70,21 +70,42 @@ impl SlotTransfer {
         }
     }
 
+    fn explain_undelivered_hints(&self, ring: &Ring, slot: Slot, dead: NodeNum) -> String {
+        let reason = "it is the fallback, and has undelivered hints for the surviving replica";
+        let placement = ring.placement(slot);
+        let mut homes = placement.home_replicas().into_iter();
+
+        match homes.find(|node| *node != dead && placement.was_home(*node)) {
+            Some(survivor) => {
+                advice::mention_full_disk(&self.parts, ring.topology(), survivor, reason.to_owned())
+            }
+            None => reason.to_owned(),
+        }
+    }
+
     async fn hinted_slots_of(&self, ring: &Ring, fallback: NodeNum) -> HintedSlots {
-        let epoch = ring.epoch();
-        let reply = if fallback == self.parts.me {
-            self.handle_catch_up(epoch).await
-        } else {
-            self.parts.call_member(fallback, PeerRequest::CatchUp { epoch }, CALL_TIMEOUT).await
+        let reason = match self.catch_up_status_of(ring, fallback).await {
+            Ok(status) => return Ok(status.hinted_slots),
+            Err(reason) => reason,
         };
 
-        match reply {
-            Ok(PeerReply::CaughtUp(status)) => Ok(status.hinted_slots),
-            Ok(PeerReply::WrongEpoch { epoch }) => {
-                Err(self.align_epochs(ring, fallback, epoch).await)
-            }
-            Ok(_) => Err("it sent an unexpected reply".to_owned()),
-            Err(error) => Err(error.to_string()),
+        let remedy = self.remedy_for_silent_fallback(ring.topology(), fallback);
+        let reason = format!("it is the fallback, and may have hints: {reason}{remedy}");
+        Err(advice::mention_full_disk(&self.parts, ring.topology(), fallback, reason))
+    }
+
+    /// Advises a replacement only if its rebuild could finish without the members that are down.
+    fn remedy_for_silent_fallback(&self, topology: &Topology, fallback: NodeNum) -> &'static str {
+        let is_down =
+            |node| node != self.parts.me && self.parts.directory.liveness(node) == Liveness::Down;
+        let MemberStates { down, not_ready } = self.parts.member_states(&topology.members, is_down);
+
+        if recovery::is_needed_if_members_lost(topology, &down, &not_ready) {
+            "; start the members that are down, or use a3 recover if they are lost"
+        } else if down.contains(&fallback) {
+            "; start it, or use a3 replace if it is lost too"
+        } else {
+            ""
         }
     }
 }

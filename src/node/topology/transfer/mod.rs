@@ -1,6 +1,7 @@
 //! Copies whole slots from other replicas, which happens in three situations:
 //! - In a *rebuild*, an instance that replaces a member fetches all its slots before it serves any.
-//! - In a topology change, a member catches up on the slots whose group changes (`catch_up`).
+//! - In a topology change, a member catches up on the slots whose group changes (`catch_up`). If
+//!   its disk is full, other nodes may take its place (`full_disk`).
 //! - A replica fetches the slots for which it has missed a purge floor (`missed`).
 //!
 //! The replica must learn everything that was decided about a slot, that is, all records and
@@ -34,6 +35,7 @@ mod catch_up;
 mod compare;
 mod dead_leaver;
 mod existing_rows;
+mod full_disk;
 mod missed;
 mod pending;
 mod serve;
@@ -51,16 +53,17 @@ use a3_protocol::repair::missed_floors::has_missed_purge;
 use a3_protocol::topology::recovery;
 use a3_protocol::topology::ring::Ring;
 use a3_protocol::topology::slot_sources::SlotSources;
-use a3_types::{Epoch, Floor, Key, NodeNum, Record, Slot, Token};
+use a3_types::{Epoch, Floor, Key, LeafSet, NodeNum, Record, Slot, Token};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
+use super::advice;
 use super::consensus::TopologyConsensus;
 use crate::parts::NodeParts;
 use crate::shared::hint_backlog::HintBacklog;
 use crate::shared::throttle::BackgroundThrottle;
 use existing_rows::ExistingRows;
-use pending::{FetchStep, PendingSlot, TransferStatus};
+use pending::{FetchPass, FetchStep, PendingSlot, TransferStatus};
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a transfer may go without completing a slot before we log what it is waiting for.
@@ -122,6 +125,17 @@ enum FetchError {
     EpochMismatch(Epoch),
     Peer(PeerError),
     Store(StoreError),
+}
+
+/// A verified page of a slot.
+struct FetchedPage {
+    entries: Vec<(Token, SlotEntry)>,
+    /// The source's purge floor.
+    floor: Floor,
+    /// The key after which the next page starts, if there is one.
+    next: Option<Key>,
+    /// Whether the source stores results under idempotency keys. Only the last page says so.
+    has_results: bool,
 }
 
 impl SlotTransfer {
@@ -255,15 +269,15 @@ impl SlotTransfer {
         // We skip a source for the rest of the pass once it fails, so that a dead source costs only
         // one timeout. Slots with fewer failures go first, so that a slot that always fails cannot
         // keep the others from using that source.
-        let mut failed_sources = BTreeSet::new();
+        let mut pass = FetchPass::default();
         self.skip_dead_leaving_member(ring, &mut slots).await;
         slots.sort_by_key(|pending| pending.failure_count);
 
         let mut remaining = Vec::new();
         for mut pending in slots {
             self.metrics.slots.set(self.status.lock().remaining() as f64);
-            if self.fetch_slot(ring, &mut pending, &mut failed_sources).await? {
-                self.status.lock().slots_done += 1;
+            if self.fetch_or_substitute(ring, &mut pending, &mut pass).await? {
+                self.status.lock().on_slot_done();
             } else {
                 remaining.push(pending);
             }
@@ -286,8 +300,7 @@ impl SlotTransfer {
             return Ok(true);
         }
 
-        let needs_no_source = pending.sources.is_satisfied(&BTreeSet::new(), pending.dead_leaver);
-        if needs_no_source {
+        if pending.needs_no_source() {
             if self.parts.routing.is_rebuilding() {
                 self.log_lost_slot(slot);
             }
@@ -367,27 +380,43 @@ impl SlotTransfer {
                 FetchStep::Compare => self.compare_with_source(ring, slot, source, existing).await,
                 FetchStep::Fetch => self.fetch_from(ring, slot, source, existing).await,
             };
-            let reason = match result {
-                Ok(()) => {
-                    pending.finished_sources.insert(source);
-                    continue;
-                }
-                Err(FetchError::Store(error)) => return Err(error),
-                Err(FetchError::EpochMismatch(theirs)) => {
-                    self.align_epochs(ring, source, theirs).await
-                }
-                Err(FetchError::Peer(error)) => error.to_string(),
+            let Err(error) = result else {
+                pending.finished_sources.insert(source);
+                continue;
             };
 
-            tracing::debug!(%slot, %source, why = %reason, "cannot fetch a slot from a source replica");
+            self.on_source_failure(ring, pending, source, error).await?;
             failed_sources.insert(source);
-            pending.failure_count = pending.failure_count.saturating_add(1);
-            pending.last_failure = Some((source, reason));
             if self.parts.routing.epoch() != ring.epoch() {
                 return Ok(false);
             }
         }
         Ok(pending.has_enough_sources())
+    }
+
+    /// Notes why a slot was not fetched from `source`. An error of the local store is returned.
+    async fn on_source_failure(
+        &self,
+        ring: &Ring,
+        pending: &mut PendingSlot,
+        source: NodeNum,
+        error: FetchError,
+    ) -> Result<(), StoreError> {
+        let mut reason = match error {
+            FetchError::Store(error) => return Err(error),
+            FetchError::EpochMismatch(theirs) => self.align_epochs(ring, source, theirs).await,
+            FetchError::Peer(error) => error.to_string(),
+        };
+
+        let slot = pending.slot;
+        tracing::debug!(%slot, %source, why = %reason, "cannot fetch a slot from a source replica");
+        if !self.parts.routing.is_rebuilding() {
+            reason = advice::mention_full_disk(&self.parts, ring.topology(), source, reason);
+        }
+
+        pending.failure_count = pending.failure_count.saturating_add(1);
+        pending.last_failure = Some((source, reason));
+        Ok(())
     }
 
     /// Gives the newer topology to whichever of us lacks it. Returns why `peer` could not answer.
@@ -400,15 +429,25 @@ impl SlotTransfer {
         format!("it has a different topology (epoch {theirs})")
     }
 
-    fn record_progress(&self, fetched: &[(Token, SlotEntry)]) {
-        self.metrics.entries_received.increment(fetched.len() as u64);
-        let bytes = |(_, (key, record, _)): &(Token, SlotEntry)| {
+    /// Stores fetched entries. They count as progress only then, because a full disk refuses the
+    /// same page again and again.
+    async fn store_entries(
+        &self,
+        entries: Vec<(Token, SlotEntry)>,
+        logging: MergeLogging,
+    ) -> Result<(), StoreError> {
+        let size = |(_, (key, record, _)): &(Token, SlotEntry)| {
             key.as_bytes().len() + record.as_ref().map_or(0, Record::content_bytes)
         };
+        let keys = entries.len() as u64;
+        let bytes = entries.iter().map(size).sum::<usize>() as u64;
+        self.parts.store.merge_slot(entries, logging).await?;
 
+        self.metrics.entries_received.increment(keys);
         let mut status = self.status.lock();
-        status.keys += fetched.len() as u64;
-        status.bytes += fetched.iter().map(bytes).sum::<usize>() as u64;
+        status.keys += keys;
+        status.bytes += bytes;
+        Ok(())
     }
 
     /// Fetches a slot's rows from one replica, and then stores that replica's purge floor.
@@ -457,22 +496,13 @@ impl SlotTransfer {
         let mut after: Option<Key> = None;
         let mut highest_floor = Floor::default();
         loop {
-            let request = PeerRequest::FetchSlot { epoch: ring.epoch(), slot, leaves, after };
-            let reply = self.parts.call_member(source, request, CALL_TIMEOUT).await;
-            let (entries, floor, next, has_results) = match reply.map_err(FetchError::Peer)? {
-                PeerReply::SlotPage { entries, floor, next, has_results } => {
-                    (entries, floor, next, has_results)
-                }
-                PeerReply::WrongEpoch { epoch } => return Err(FetchError::EpochMismatch(epoch)),
-                _ => return Err(protocol_error("expected a page of slot entries in the reply")),
-            };
+            let FetchedPage { entries, floor, next, has_results } =
+                self.fetch_page(ring, slot, source, leaves, after).await?;
             highest_floor = highest_floor.merge(&floor);
 
-            let verified = verify_entries(ring, slot, entries)?;
-            if !verified.is_empty() {
-                self.record_progress(&verified);
-                existing.on_received(&verified);
-                self.parts.store.merge_slot(verified, logging).await.map_err(FetchError::Store)?;
+            if !entries.is_empty() {
+                existing.on_received(&entries);
+                self.store_entries(entries, logging).await.map_err(FetchError::Store)?;
             }
             if has_results {
                 self.fetch_idempotency_results(ring, slot, source).await?;
@@ -488,6 +518,26 @@ impl SlotTransfer {
         existing.raise_floor(&highest_floor);
         existing.has_fetched = true;
         Ok(highest_floor)
+    }
+
+    async fn fetch_page(
+        &self,
+        ring: &Ring,
+        slot: Slot,
+        source: NodeNum,
+        leaves: LeafSet,
+        after: Option<Key>,
+    ) -> Result<FetchedPage, FetchError> {
+        let request = PeerRequest::FetchSlot { epoch: ring.epoch(), slot, leaves, after };
+        let reply = self.parts.call_member(source, request, CALL_TIMEOUT).await;
+        match reply.map_err(FetchError::Peer)? {
+            PeerReply::SlotPage { entries, floor, next, has_results } => {
+                let entries = verify_entries(ring, slot, entries)?;
+                Ok(FetchedPage { entries, floor, next, has_results })
+            }
+            PeerReply::WrongEpoch { epoch } => Err(FetchError::EpochMismatch(epoch)),
+            _ => Err(protocol_error("expected a page of slot entries in the reply")),
+        }
     }
 
     /// Fetches from one source the results that are stored under idempotency keys in this slot.

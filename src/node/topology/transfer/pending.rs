@@ -1,6 +1,6 @@
 //! Tracks the progress of a transfer, overall and for each slot.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use a3_protocol::topology::slot_sources::SlotSources;
 use a3_types::{CatchUpStatus, Epoch, Floor, NodeNum, Slot};
@@ -27,6 +27,12 @@ impl TransferStatus {
         Self { epoch, slots, ..Self::default() }
     }
 
+    /// Counts a slot. The transfer is moving again, so the last pass's stall may be over.
+    pub(super) fn on_slot_done(&mut self) {
+        self.slots_done += 1;
+        self.stall_description = None;
+    }
+
     pub(super) fn remaining(&self) -> usize {
         self.slots - self.slots_done
     }
@@ -47,6 +53,18 @@ impl TransferStatus {
             ..CatchUpStatus::default()
         }
     }
+}
+
+/// What one pass over the pending slots has learned, so that it asks no node in vain twice.
+#[derive(Default)]
+pub(super) struct FetchPass {
+    pub(super) failed_sources: BTreeSet<NodeNum>,
+    /// Whether this node has refused a slot for lack of space. The fields below matter only then.
+    pub(super) is_disk_full: bool,
+    /// The fallbacks that did not take this node's hints, and why.
+    pub(super) failed_fallbacks: BTreeMap<NodeNum, String>,
+    /// The members that were asked for their progress, and whether they had caught up.
+    pub(super) has_caught_up: BTreeMap<NodeNum, bool>,
 }
 
 /// A phase of a slot transfer, which must succeed with a majority of the sources.
@@ -73,6 +91,8 @@ pub(super) struct PendingSlot {
     pub(super) dead_leaver: Option<NodeNum>,
     /// The fallback that must first deliver its hints for that, and why it has not.
     pub(super) awaited_fallback: Option<(NodeNum, String)>,
+    /// Why the slot needs space on this node's full disk, and what to do (see `full_disk`).
+    pub(super) lack_of_space: Option<String>,
 }
 
 impl PendingSlot {
@@ -88,7 +108,19 @@ impl PendingSlot {
             last_failure: None,
             dead_leaver: None,
             awaited_fallback: None,
+            lack_of_space: None,
         }
+    }
+
+    /// Forgets an attempt that the store has refused.
+    pub(super) fn start_over(&mut self) {
+        self.existing_rows = None;
+        self.finished_sources.clear();
+        self.failure_count = self.failure_count.saturating_add(1);
+    }
+
+    pub(super) fn needs_no_source(&self) -> bool {
+        self.sources.is_satisfied(&BTreeSet::new(), self.dead_leaver)
     }
 
     pub(super) fn has_enough_sources(&self) -> bool {
@@ -96,6 +128,10 @@ impl PendingSlot {
     }
 
     pub(super) fn stall_reason(&self) -> Option<String> {
+        if self.lack_of_space.is_some() {
+            return self.lack_of_space.clone();
+        }
+
         let (source, reason) = self.awaited_fallback.as_ref().or(self.last_failure.as_ref())?;
         Some(format!("slot {} is waiting for {source} ({reason})", self.slot))
     }

@@ -5,11 +5,12 @@ use std::sync::Arc;
 use a3_ports::{PeerError, PeerReply};
 use a3_protocol::topology::ring::Ring;
 use a3_types::limits::RESULTS_PER_PAGE_MAX;
-use a3_types::{Epoch, Key, LeafSet, ResultId, Slot, StoredResult};
+use a3_types::{Epoch, Key, LeafSet, NodeNum, ResultId, Slot, StoredResult};
 use tokio::time::Instant;
 
 use super::{SlotTransfer, refusal_error};
 use crate::shared::hint_backlog::TargetBacklog;
+use crate::topology::advice;
 
 impl SlotTransfer {
     /// Reports this member's progress in the pending change.
@@ -32,9 +33,8 @@ impl SlotTransfer {
         // Hints accepted under an older epoch must be on disk before they are counted.
         let flushed_at = self.flush_once(&ring).await?;
         let mut status = self.status.lock().report_for(epoch);
-        for TargetBacklog { target, count, slots } in
-            self.hint_backlog.remaining(&*self.parts.store)
-        {
+        let backlog = self.hint_backlog.remaining(&*self.parts.store);
+        for &TargetBacklog { target, count, slots } in &backlog {
             status.hints += count;
             if ring.topology().leaving_member() != Some(target) {
                 for slot in slots.iter().filter(|slot| ring.placement(*slot).was_home(target)) {
@@ -46,10 +46,22 @@ impl SlotTransfer {
         // A leaving member gives its clients `DRAIN_TIME` to switch to other nodes.
         if ring.topology().leaving_member() == Some(self.parts.me) {
             let is_draining = flushed_at.elapsed() < self.parts.options.drain_time;
-            status.stuck = is_draining
-                .then(|| "it is draining its client connections (DRAIN_TIME)".to_owned());
+            let draining = || "it is draining its client connections (DRAIN_TIME)".to_owned();
+            status.stuck =
+                self.full_disk_in_the_way(&ring, &backlog).or_else(|| is_draining.then(draining));
         }
         Ok(PeerReply::CaughtUp(status))
+    }
+
+    /// Names a full disk if this node holds hints for which no home replica has space.
+    fn full_disk_in_the_way(&self, ring: &Ring, backlog: &[TargetBacklog]) -> Option<String> {
+        let topology = ring.topology();
+        let is_full = |node: &NodeNum| self.parts.health.has_full_disk(*node);
+
+        let slots = backlog.iter().flat_map(|hints| hints.slots.iter());
+        let mut homes_by_slot = slots.map(|slot| topology.home_replicas(slot));
+        let full_homes = homes_by_slot.find(|homes| homes.iter().all(is_full))?;
+        Some(advice::for_full_disk(topology, *full_homes.first()?))
     }
 
     /// Waits until all requests from older epochs are on disk, and makes their hints the backlog.
