@@ -418,7 +418,7 @@ def test_drain_full(size: Size) -> None:
 def miss_writes_on_full_disk(history: History) -> list[str]:
     keys = prepare_keys(history)
     history.cluster.dev("fill", "n2")
-    wait_until("n1 knows of the full disk", lambda: "the disk of n2 is full" in history.cluster.a3("n1", "status").stdout, PATIENCE, every=0.5)
+    wait_until("n1 knows of it", lambda: "the disk of n2 is full" in history.cluster.a3("n1", "status").stdout, PATIENCE, every=0.5)
     change_keys(history, running_nodes(history.cluster), keys)
     return keys
 
