@@ -10,6 +10,7 @@ import math
 import os
 import pathlib
 import random
+import re
 import shutil
 import subprocess
 import threading
@@ -221,8 +222,8 @@ def violations(folder: pathlib.Path, clients: pathlib.Path, options: argparse.Na
         found = [(rule, key) for key in keys if (rule := violation(key.calls, faults))]
 
         calls = [call for key in keys for call in key.calls]
-        failure_count = sum(call.has_failed for call in calls)
-        check(failure_count < len(calls) / 20, f"{failure_count} of {len(calls)} calls failed")
+        errors = collections.Counter(re.sub(r"\d{3,}", "N", str(call.result))[:90] for call in calls if call.has_failed)
+        check(errors.total() < len(calls) / 20, f"{errors.total()} of {len(calls)} calls failed: {errors.most_common(5)}")
 
         for adapter in ("keyv", "express-session"):
             values = {key.name: read.result for key, read in last_reads.items() if key.adapter == adapter and read.result}
