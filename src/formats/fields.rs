@@ -3,7 +3,7 @@
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-use super::json::strings::{text_only, text_or_json};
+use super::json_strings::{text_only, text_or_json};
 use crate::rest::problem::BadParameter;
 
 /// The limit for every part of a record except its value. No valid field comes close to it, and the

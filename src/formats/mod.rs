@@ -11,6 +11,7 @@ mod csv;
 mod encoding;
 mod fields;
 mod json;
+mod json_strings;
 mod key_columns;
 mod recognition;
 

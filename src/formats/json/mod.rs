@@ -9,7 +9,6 @@
 
 mod partial;
 mod record;
-pub(super) mod strings;
 
 #[cfg(test)]
 mod tests;

@@ -8,8 +8,8 @@ use serde::de::{DeserializeOwned, Error as _, IgnoredAny, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer as _};
 use serde_json::value::RawValue;
 
-use super::strings::text_only;
 use crate::formats::fields::{FIELD_BYTES_MAX, LineFields, RecordError, check_field_length};
+use crate::formats::json_strings::text_only;
 
 /// An upper bound on the text before the records of an etcd response.
 const ETCD_HEAD_BYTES_MAX: usize = 1024;

@@ -9,7 +9,7 @@ use serde_json::value::RawValue;
 
 /// Deserializes a JSON string as its contents. Any other JSON value is kept as its original text,
 /// so that large numbers are not rounded.
-pub(in crate::formats) fn text_or_json<'de, D: Deserializer<'de>>(
+pub(super) fn text_or_json<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Option<String>, D::Error> {
     match Option::<&RawValue>::deserialize(deserializer)?.map(RawValue::get) {
@@ -19,7 +19,7 @@ pub(in crate::formats) fn text_or_json<'de, D: Deserializer<'de>>(
 }
 
 /// Deserializes a JSON string or `null`.
-pub(in crate::formats) fn text_only<'de, D: Deserializer<'de>>(
+pub(super) fn text_only<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Option<String>, D::Error> {
     Option::<&RawValue>::deserialize(deserializer)?.map(|json| parse_string(json.get())).transpose()
