@@ -13,7 +13,6 @@ use a3_ports::Entropy;
 use a3_types::{Addition, Condition, Edit, Key, Level, Ttl, Update};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::availability::CLOCK_CORRECTION_DELAY;
 use crate::runtime::SimRng;
 use crate::violation::{Verdict, Violation};
 use crate::world::{Machine, World};
@@ -23,6 +22,8 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Less than any run's `CLOCK_SKEW_MAX`.
 const CLOCK_LAG_MS: i64 = 1_000;
+/// A retry allows only for a lag that its node has measured, which the manual says may take this long.
+const CLOCK_MEASUREMENT_TIME: Duration = Duration::from_secs(30);
 
 pub(crate) fn is_enabled(seed: u64) -> bool {
     SimRng::new(seed, 96).below(8) == 0
@@ -41,7 +42,7 @@ pub(crate) async fn run(world: &Arc<World>) -> Verdict {
     if random.below(2) == 0 {
         slow.clock.step(-CLOCK_LAG_MS);
     }
-    sleep(CLOCK_CORRECTION_DELAY).await;
+    sleep(CLOCK_MEASUREMENT_TIME).await;
 
     for round in 0..ROUNDS {
         let key = Key::new(format!("retried/{round}")).unwrap();
