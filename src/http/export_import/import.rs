@@ -177,11 +177,7 @@ pub(super) async fn import(State(api): Api, request: Request) -> Result<Json<Imp
         long_line_memory: LongLineMemory::new(&client, normal_line_bytes),
     };
 
-    let new_writes = match (params.if_absent, params.linearizable) {
-        (Some(true), _) => WriteMode::IfAbsent,
-        (_, Some(true)) => WriteMode::Linearizable,
-        _ => WriteMode::Quorum,
-    };
+    let new_writes = write_mode(params.if_absent, params.linearizable);
     let attempt = attempt_timeout(new_writes, api.request_timeout);
     let options = Options { restamp, new_writes, is_admin, attempt };
 
@@ -208,6 +204,14 @@ pub(super) async fn import(State(api): Api, request: Request) -> Result<Json<Imp
         result = Box::pin(run) => result,
     };
     import_response(result, tally.into_inner())
+}
+
+fn write_mode(if_absent: Option<bool>, linearizable: Option<bool>) -> WriteMode {
+    match (if_absent, linearizable) {
+        (Some(true), _) => WriteMode::IfAbsent,
+        (_, Some(true)) => WriteMode::Linearizable,
+        _ => WriteMode::Quorum,
+    }
 }
 
 fn attempt_timeout(new_writes: WriteMode, request_timeout: Duration) -> Duration {
