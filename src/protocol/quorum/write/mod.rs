@@ -137,6 +137,8 @@ pub struct WriteMachine {
     /// False if the write was retried with a newer timestamp before a majority of the home replicas
     /// had replied. The write is then not strict.
     majority_replied: bool,
+    /// The write completes an earlier attempt, on which a conditional write may be building.
+    is_resumed: bool,
 }
 
 impl WriteMachine {
@@ -153,6 +155,7 @@ impl WriteMachine {
             maybe_stored: false,
             had_live_value: false,
             majority_replied: true,
+            is_resumed: false,
         }
     }
 
@@ -160,7 +163,11 @@ impl WriteMachine {
     /// down. A replica that has timed out recently is a *last resort*, and is asked only if the
     /// quorum needs it. If no quorum is possible, nothing is sent.
     pub fn start(&mut self, reachability: ReachabilityFn<'_>) -> SmallVec<[WriteToSend; 4]> {
-        let mut requests = self.send_to_home_replicas(&skip_last_resorts(reachability));
+        let mut requests = if self.is_resumed {
+            self.send_to_home_replicas(reachability)
+        } else {
+            self.send_to_home_replicas(&skip_last_resorts(reachability))
+        };
         requests.extend(self.send_to_fallbacks(reachability));
         requests.extend(self.ask_last_resorts_if_needed(reachability));
 
@@ -350,10 +357,14 @@ impl WriteMachine {
     }
 
     /// Whether the level is met by replies of any kind, including those of fallbacks. A home replica
-    /// that has not timed out is still awaited, because it can make the write strict.
+    /// that has not timed out is still awaited, because it can make the write strict. A resumed
+    /// write awaits even one that has (see [`Self::resumed`]).
     fn sloppy_quorum_replied(&self) -> bool {
         let has_replied = |reply: &Reply<WriteReply>| matches!(reply, Reply::Given(_));
-        !self.home_replies.any(|reply| *reply == Reply::Pending)
+        let is_awaited = |reply: &Reply<WriteReply>| {
+            *reply == Reply::Pending || (self.is_resumed && *reply == Reply::Overdue)
+        };
+        !self.home_replies.any(is_awaited)
             && self.has_enough_copies(has_replied, |hint| hint.is_stored)
     }
 

@@ -24,12 +24,16 @@ impl WriteMachine {
 
     /// Creates a write that completes the attempt that a [retry](crate::quorum::retry) has found.
     /// What that attempt has replaced is unknown, so the key does not count as new.
+    ///
+    /// A fallback that has delivered the attempt reports it as possibly newer. A restamp would then
+    /// undo the conditional writes that the retry is meant to keep. These need the home replicas,
+    /// so the write asks all that are connected, and waits for them rather than restamp.
     pub fn resumed(placement: Arc<Placement>, level: Level, attempt: &Record) -> Self {
         let machine = match level {
             Level::Linearizable => Self::linearizable(placement, attempt.version, true),
             level => Self::plain(placement, level, attempt.version),
         };
-        Self { maybe_stored: true, had_live_value: true, ..machine }
+        Self { is_resumed: true, maybe_stored: true, had_live_value: true, ..machine }
     }
 
     /// Creates a write that copies an existing record to the home replicas not listed in `have`.

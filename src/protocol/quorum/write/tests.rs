@@ -680,3 +680,26 @@ fn floor_acknowledges_a_written_back_tombstone_but_no_value() {
         assert_eq!(machine.state(), state);
     }
 }
+
+#[test]
+fn resumed_write_restamps_for_a_fallback_only_once_the_other_home_replica_has_failed() {
+    let attempt = record(version(5, 1), Some("v"));
+    let delivered = Ok(ReplicaReply::HintedBelow { newest: attempt.version.hlc });
+    let n2_timed_out =
+        |node| if node == n(2) { Reachability::LastResort } else { Reachability::Reachable };
+
+    for (late_reply, state) in [
+        (superseded(attempt.version), WriteState::Met),
+        (Err(PeerError::Lost), WriteState::Restamp { above: attempt.version.hlc }),
+    ] {
+        let mut write = WriteMachine::resumed(placement(&[&[1, 2]], &[3]), Level::Quorum, &attempt);
+        write.start(&n2_timed_out);
+        write.on_write_reply(n(1), &superseded(attempt.version), &n2_timed_out);
+        write.on_hint_reply(n(3), n(2), true, &delivered, &n2_timed_out);
+        assert_eq!(write.state(), WriteState::Waiting);
+
+        write.on_write_reply(n(2), &late_reply, &n2_timed_out);
+
+        assert_eq!(write.state(), state);
+    }
+}
