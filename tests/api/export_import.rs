@@ -110,6 +110,21 @@ async fn strict_export(node: &Client) -> String {
     .await
 }
 
+async fn assert_same_record(source: &Client, target: &Client, key: &str) {
+    let path = format!("/kv/{key}");
+    let original = source.get(&path).await;
+    let copy = target.get(&path).await;
+    assert_eq!(copy.body, original.body);
+    for name in ["etag", "content-type", "a3-expires-at"] {
+        assert_eq!(copy.header(name), original.header(name), "{key}: {name}");
+    }
+
+    // The date is final only once the second of the write has ended on both nodes.
+    let date = async |node: &Client| node.get(&path).await.headers["last-modified"].clone();
+    let have_same_date = async || date(target).await == date(source).await;
+    eventually("the same date", async || have_same_date().await.then_some(())).await;
+}
+
 #[tokio::test]
 async fn import_preserves_keys_values_versions_and_expiry_times() {
     let cluster = Cluster::of_three().await;
@@ -157,18 +172,7 @@ async fn import_preserves_keys_values_versions_and_expiry_times() {
         for key in
             ["typed", "conditional", "%FF%00", "large", "lock%2F0", "lock%2F4", "once", "lease"]
         {
-            let path = format!("/kv/{key}");
-            let original = cluster.at(1).get(&path).await;
-            let copy = node.get(&path).await;
-            assert_eq!(copy.body, original.body);
-            for name in ["etag", "content-type", "a3-expires-at"] {
-                assert_eq!(copy.header(name), original.header(name), "{key}: {name}");
-            }
-
-            // The date is final only once the second of the write has ended on both nodes.
-            let date = async |node: &Client| node.get(&path).await.headers["last-modified"].clone();
-            let have_same_date = async || date(&node).await == date(&cluster.at(1)).await;
-            eventually("the same date", async || have_same_date().await.then_some(())).await;
+            assert_same_record(&cluster.at(1), &node, key).await;
         }
 
         // A second import changes nothing.
