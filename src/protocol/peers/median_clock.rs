@@ -36,7 +36,7 @@ const SAMPLE_TTL_MS: u64 = 30_000;
 /// If too few samples are younger than this, the node asks its peers for new ones.
 const SAMPLE_REFRESH_AGE_MS: u64 = SAMPLE_TTL_MS / 2;
 /// Clock readings from replies that took this long are ignored.
-const SAMPLE_ROUND_TRIP_MS_MAX: u64 = 1_000;
+pub(crate) const SAMPLE_ROUND_TRIP_MS_MAX: u64 = 1_000;
 /// The minimum time between two samples of a peer's clock. Every reply carries a clock reading, and
 /// recording all of them would be wasteful.
 const SAMPLE_INTERVAL_MS: u64 = 100;

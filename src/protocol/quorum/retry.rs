@@ -15,6 +15,7 @@
 use a3_types::{Content, Hlc, Key, NewContent, Record};
 
 use super::prior::PriorCopy;
+use crate::peers::median_clock::SAMPLE_ROUND_TRIP_MS_MAX;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RetryDecision {
@@ -55,10 +56,12 @@ impl Retry<'_> {
         let version = copy.summary.version;
         let mut content = self.content.clone().into_content_at(|| self.now);
 
-        // An attempt's TTL began before the retry's would.
+        // An attempt's TTL began during the call, according to its node's samples of the clocks.
+        // Two nodes' samples differ by up to a round trip.
         if let Content::Value { expires_at_ms: Some(expires_at_ms), .. } = &mut content {
             let call_ms = self.now.ms().saturating_sub(self.began_at.ms());
-            let plausible = expires_at_ms.saturating_sub(call_ms)..=*expires_at_ms;
+            let earliest = expires_at_ms.saturating_sub(call_ms + SAMPLE_ROUND_TRIP_MS_MAX);
+            let plausible = earliest..=*expires_at_ms + SAMPLE_ROUND_TRIP_MS_MAX;
             *expires_at_ms = copy.expires_at_ms.filter(|at| plausible.contains(at))?;
         }
 
@@ -103,6 +106,13 @@ mod tests {
 
             assert_eq!(decide(&content, &attempt), RetryDecision::Complete(attempt));
         }
+    }
+
+    #[test]
+    fn attempt_is_recognized_if_its_node_underestimated_the_time() {
+        let attempt = stored(&value("v", Some(60_000 - 300)), BEGAN_AT_MS, 0);
+
+        assert_eq!(decide(&value("v", Some(60_000)), &attempt), RetryDecision::Complete(attempt));
     }
 
     #[test]
