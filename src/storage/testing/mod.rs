@@ -106,11 +106,25 @@ impl Rows for SqlRows {
 
     fn slot(&self, seed: TokenSeed, slot: Slot) -> Vec<SlotEntry> {
         let Engine { conn, metrics, floors, .. } = &self.0;
-        let page =
-            slot_transfer::read_page(conn, metrics, Some(seed), floors, slot, LeafSet::ALL, None)
-                .expect(INTACT);
-        assert!(page.next.is_none(), "the slot should fit in one page");
-        page.entries
+        let mut entries = Vec::new();
+        let mut after = None;
+        loop {
+            let page = slot_transfer::read_page(
+                conn,
+                metrics,
+                Some(seed),
+                floors,
+                slot,
+                LeafSet::ALL,
+                after.as_ref(),
+            )
+            .expect(INTACT);
+            entries.extend(page.entries);
+            after = page.next;
+            if after.is_none() {
+                return entries;
+            }
+        }
     }
 
     fn merge_entries(&mut self, entries: &[(Token, SlotEntry)]) {
