@@ -188,7 +188,7 @@ impl<'a> Phase<'a> {
 
     async fn write(&mut self, key: &Key, conditional: Option<Conditional>) {
         self.count += 1;
-        let action = Action::Put(format!("f{}", self.count));
+        let action = Action::Put(format!("d{}", self.count));
         let level = if conditional.is_some() { Level::Linearizable } else { Level::Quorum };
         let request = Request { key: key.clone(), level, action, conditional };
         send_recorded(self.world, CLIENT, self.any_server(), request).await;
