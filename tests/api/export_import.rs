@@ -412,6 +412,10 @@ async fn expired_line_without_a_version_replaces_the_earlier_value() {
         assert_eq!(counts(&result), [2, 1, 0, 0, 1, 0], "{query}: {result}");
         assert_eq!(node.get("/kv/k").await.status, expected_status, "{query}");
     }
+
+    let preview = &imported(&node, "?dry_run=true", body).await["preview"];
+    assert_eq!(preview[0]["value"], "earlier");
+    assert_eq!(preview[1]["value"], Value::Null);
 }
 
 /// An imported tombstone is dated at its import, and a later backup keeps that date.

@@ -17,7 +17,7 @@ use a3_node::kv::import::{
     BUFFERED_BYTES_MAX, ImportEntry, ImportError, ImportLine, LineResult, Options, WriteMode,
 };
 use a3_node::kv::request::Outcome;
-use a3_types::{Content, Key};
+use a3_types::{Content, Key, NewContent};
 use axum::Json;
 use axum::body::Body;
 use axum::extract::{Request, State};
@@ -331,10 +331,21 @@ impl ImportSource<'_> {
                 Some(refusal) => {
                     self.tally.lock().record_write_result(line.number, &line.key, refusal)
                 }
-                None => self.tally.lock().record_preview(&line),
+                None => self.tally.lock().record_preview(&self.as_written(line, options)),
             }
         }
         Ok(())
+    }
+
+    /// Replaces a new value that has already expired with the tombstone that it would leave.
+    fn as_written(&self, mut line: ImportLine, options: Options) -> ImportLine {
+        if let ImportEntry::New { content, expires_at_ms: Some(expires_at_ms) } = &mut line.entry
+            && *expires_at_ms <= self.api.node.now_lower_bound_ms()
+            && options.new_writes != WriteMode::IfAbsent
+        {
+            *content = NewContent::Tombstone;
+        }
+        line
     }
 
     /// Updates the tally for one line, and returns the line if there is something to write.
