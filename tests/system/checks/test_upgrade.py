@@ -20,7 +20,7 @@ from faults.repeats import again, definite, match
 from faults.traffic import Traffic
 from load import Load, store_many
 from pages import BLOCK
-from release import PREVIOUS, Release
+from release import OUTDATED, PREVIOUS, Release
 
 PAGE = pathlib.Path(ROOT, "docs/operations/upgrade.md").read_text()
 [PREVIOUS_LEVEL] = re.findall(r"`FEATURE_LEVEL_MAX=([1-9]\d*)`", PAGE)
@@ -272,17 +272,17 @@ def test_back_at_once(release: Release) -> None:
         check({key: (first.get(key).body, first.get(key).version) for key in stored} == stored, "all keys keep their values and versions")
 
 
-def test_outdated(release: Release) -> None:
+def test_outdated(release: Release, tmp_path_factory: pytest.TempPathFactory) -> None:
     """A new node exchanges no data with outdated members, and names the upgrade step. Once that is taken, nothing is missing."""
-    with Cluster(rf=3, executable=release.program, REQUEST_TIMEOUT="5s", FEATURE_LEVEL_MAX="0") as cluster:
+    too_old = Release(OUTDATED, tmp_path_factory.mktemp("outdated"))
+    with Cluster(rf=3, executable=too_old.program, REQUEST_TIMEOUT="5s") as cluster:
         upgraded, *outdated = cluster.nodes
         assert upgraded.put("before", "1", consistency="all").ok
-        del upgraded.settings["FEATURE_LEVEL_MAX"]
         upgraded.executable = program()
         upgraded.stop()
         upgraded.start()
 
-        step = "remove FEATURE_LEVEL_MAX=0"
+        step = f"install {PREVIOUS} on every node first"
 
         def fails_with_step(node: Node, *command: str) -> bool:
             done = subprocess.run([program(), *command, "--host", node.url], capture_output=True, text=True, check=False)
@@ -297,7 +297,7 @@ def test_outdated(release: Release) -> None:
         check(outdated[0].put("meanwhile", "1").ok, "the outdated majority still serves")
 
         for node in outdated:
-            del node.settings["FEATURE_LEVEL_MAX"]
+            node.executable = release.program
             cluster.restart(node, settle=False)
         cluster.settle()
         wait_until("all copies are equal", lambda: in_step(upgraded, deep="true"), 30, every=0.5)

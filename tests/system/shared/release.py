@@ -1,4 +1,4 @@
-"""Past releases. The checks open the data of each one, but run only the binary and the packages of the previous one.
+"""Past releases. The checks open the data of each one, but run only the previous one, apart from `upgrade outdated`.
 
 As a script, it builds that binary if it is missing.
 """
@@ -32,7 +32,7 @@ COMMITS = {
     "0.12.0": "60e1e1f",
     "0.13.0": "a707298",
 }
-PREVIOUS = list(COMMITS)[-1]
+OUTDATED, PREVIOUS = list(COMMITS)[-2:]
 BINARIES = pathlib.Path(ROOT, "target", "releases")
 RELEASED = pathlib.Path(ROOT, "tests", "released")
 KEYV_VERSIONS = ["4.5.4", "5.6.0", "6.2.0"]
