@@ -492,6 +492,7 @@ class Store {
    * @param {{close(): unknown}} task
    */
   #closeAfterTest(task) {
+    if (!this.#transport.followsTests) return () => {};
     return onClusterClosed(this.#transport.link.addresses[0], () => task.close());
   }
 

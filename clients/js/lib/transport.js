@@ -92,6 +92,11 @@ class Transport {
     this.#testFollower = { follower, token };
   }
 
+  /** Whether the client was created without explicit addresses. */
+  get followsTests() {
+    return Boolean(this.#testFollower);
+  }
+
   /** The cluster to use: the client's own, or that of a running test. */
   get link() {
     const redirect = this.#testFollower?.follower.redirect;

@@ -76,8 +76,11 @@ class Transport:
         return self._redirected[1]
 
     def current_test(self) -> _redirects.Redirect | None:
-        """Returns the test cluster in use. A task that starts now must stop when it closes."""
-        return _redirects.find(self.routes.addresses[0].url)
+        """Returns the test cluster that this client follows. A task that starts now stops with it.
+
+        A client with explicit addresses follows none, and keeps trying those addresses.
+        """
+        return _redirects.find(self.routes.addresses[0].url) if self._follows_tests else None
 
     @property
     def closing(self) -> Signal:
