@@ -1,8 +1,8 @@
 // Deletes a value so that at most one of the callers that race for it is told that it has won.
 //
 // A conditional delete decides that, but needs a majority of the home replicas. Without one, the
-// callers race for a claim on the value's version, which needs only quorums. Python's
-// `_deletion.py` does the same.
+// callers race for a claim on the value's version, which needs only quorums. Keyv has no call
+// that gives the same value another version, so this is simpler than Python's `_deletion.py`.
 "use strict";
 
 const { sha256 } = require("./adapters.js");

@@ -1,8 +1,7 @@
 """Deletes a value so that at most one of the callers that race for it is told that it has won.
 
 A conditional delete decides that, but needs a majority of the home replicas. Without one, the
-callers race for a claim on the value's version, which needs only quorums. JavaScript's
-`deletion.js` does the same.
+callers race for a claim on the value, which needs only quorums.
 """
 
 import hashlib
@@ -15,6 +14,7 @@ from ._errors import StoreError, closed_error
 from ._fallback import with_fallback
 from ._io import T, run_sync
 from ._requests import Request
+from ._responses import Response
 from ._store import Store
 
 # The claims' keys follow the adapter's prefix, so that an access token for it covers them.
@@ -38,12 +38,16 @@ def _or_else(call: Callable[[], T], fallback: T) -> T:
         return fallback
 
 
-def _version_of(store: Store, key: str) -> str:
+def _read(store: Store, key: str) -> Response:
+    """Reads the key's version, or that of its tombstone, without the value."""
     path = requests.target(requests.key_path(key), consistency="quorum")
+    request = Request("GET", path, None, {"If-None-Match": "*"})
+    return run_sync(store._transport.request_key(request))
 
+
+def _version_of(store: Store, key: str) -> str:
     def read() -> str:
-        request = Request("GET", path, None, {"If-None-Match": "*"})
-        response = run_sync(store._transport.request_key(request))
+        response = _read(store, key)
         return ABSENT if response.status == 404 else response.version
 
     return _or_else(read, UNKNOWN)
@@ -55,29 +59,59 @@ def _base_of(version: str) -> str:
 
 
 class Claim:
-    """Lamport's splitter on two keys: a lone caller gets it, and of several, at most one does."""
+    """Lamport's splitter on two keys: a lone caller gets it, and of several, at most one does.
 
-    def __init__(self, store: Store, name: str) -> None:
+    `touch` and `incr` give a value a new version with the same base. These versions share the key
+    of the last caller, so that whoever deletes a later one can revoke a claim on an earlier one.
+    Each has its own door, because a door stays closed, and a new value may reuse the base.
+    """
+
+    def __init__(self, store: Store, prefix: str, key: str, version: str) -> None:
         self._store = store
+        self._key = key
+        self._base = _base_of(version)
+        self._own_version: str | None = None
+
+        digest = hashlib.sha256(self._base.encode() + b" " + requests.key_bytes(key))
+        name = prefix + CLAIM_PREFIX + digest.hexdigest()[:32]
         self._last_caller_key = f"{name}/last"
-        self._door_key = f"{name}/door"
+        self._door_key = f"{name}/door{version.removeprefix(self._base)}"
 
-    def is_contested(self) -> bool:
-        """Whether some caller may get the claim, or already has."""
-        return _version_of(self._store, self._door_key) != ABSENT
-
-    def take(self) -> bool:
-        return _or_else(self._split, False)
-
-    def _split(self) -> bool:
+    def apply(self) -> None:
         # The version identifies the caller. An ID would not do, because a late copy of the write
         # could restore it after a rival has won.
         own_version = self._write(self._last_caller_key)
-        if self.is_contested():
+        if self._is_door_open():
+            self._write(self._door_key)
+            self._own_version = own_version
+
+    def is_held(self) -> bool:
+        """Counts only once the value is gone, because a rival can revoke the claim until then."""
+        if self._own_version is None:
+            return False
+        return _version_of(self._store, self._last_caller_key) == self._own_version
+
+    def exclude_claimants(self) -> bool:
+        """Returns True if no claimant can win a value that this call has deleted conditionally."""
+        # A claimant writes before it looks for the value, and this call has done the reverse. So
+        # at least one of the two notices the other.
+        if _version_of(self._store, self._last_caller_key) == ABSENT:
+            return True
+        if not self._is_door_open():
             return False
 
-        self._write(self._door_key)
-        return _version_of(self._store, self._last_caller_key) == own_version
+        try:
+            self._write(self._last_caller_key)
+        except StoreError:  # A full disk, too, must not fail a call whose value is gone.
+            return False
+        return self.is_ahead_of_claimants()
+
+    def is_ahead_of_claimants(self) -> bool:
+        """Whether no claimant has finished yet. Its plain delete would have replaced the base."""
+        return _or_else(lambda: _base_of(_read(self._store, self._key).version) == self._base, False)
+
+    def _is_door_open(self) -> bool:
+        return _version_of(self._store, self._door_key) == ABSENT
 
     def _write(self, key: str) -> str:
         # A retry would adopt the version of a rival's write if their values were equal.
@@ -119,15 +153,12 @@ class Deletion:
         return False
 
     def _delete_version(self, version: str) -> Round:
-        digest = hashlib.sha256(version.encode() + b" " + requests.key_bytes(self._key))
-        claim = Claim(self._store, self._prefix + CLAIM_PREFIX + digest.hexdigest()[:32])
+        claim = Claim(self._store, self._prefix, self._key, version)
         request = requests.write("DELETE", self._key, {"if_match": version})
 
         async def delete_conditionally(_: object) -> Round:
-            # A claimant closes the door before it looks for the value, and this call does the
-            # reverse. So at least one of the two notices the other.
             is_deleted, next_version = await self._send(request, self._attempts)
-            return Round(is_deleted and not claim.is_contested(), next_version)
+            return Round(is_deleted and claim.exclude_claimants(), next_version)
 
         return with_fallback(
             self._transport,
@@ -136,23 +167,28 @@ class Deletion:
         )
 
     def _delete_at_quorum(self, version: str, claim: Claim, conditional: Request) -> Round:
-        has_claim = version != ABSENT and claim.take()
+        if version != ABSENT:
+            _or_else(claim.apply, None)
         current = _version_of(self._store, self._key)
 
         # A loser deletes too, because the race may have no winner.
         if current in (version, UNKNOWN):
             self._delete_unconditionally(version)
-            return Round(has_claim and current == version)
+            return Round(current == version and claim.is_held())
 
-        if not conditional.may_be_applied or (not has_claim and current == ABSENT):
+        if not conditional.may_be_applied:
             return Round(False, current)
+
+        has_claim = claim.is_held()
+        if not has_claim and current == ABSENT:
+            return Round(False)
 
         # The conditional delete may be what has removed the version, so a newer value must stay
         # unless the replicas now say otherwise.
         is_deleted, next_version = _or_else(
             lambda: run_sync(self._send(conditional, attempts=1)), (False, ABSENT)
         )
-        return Round(has_claim and is_deleted, next_version)
+        return Round(has_claim and is_deleted and claim.is_ahead_of_claimants(), next_version)
 
     async def _send(self, conditional: Request, attempts: int) -> tuple[bool, str]:
         """Returns whether the version is deleted, and which one the key has instead."""

@@ -1,6 +1,7 @@
 """Logouts that race with a save, and deletes that race with each other."""
 
 import contextlib
+import itertools
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -22,6 +23,8 @@ from a3_store.testing import Cluster
 # Enough keys that some of them have a replica on the dead node.
 KEY_COUNT = 12
 DATA = {"user": "ada"}
+# What a conditional delete may meet.
+FAULTS = ["no majority", "lost response", None]
 
 
 def cache_of(cluster: Cluster, prefix: str) -> Cache:
@@ -162,6 +165,88 @@ def test_conditional_delete_loses_to_a_claim(healthy: Cluster, key: str) -> None
         assert cache.delete("token")
 
     assert results == [False, False]
+
+
+class SteppedDelete:
+    """A `delete` in a thread of its own, which sends a request only when it is told to."""
+
+    current = threading.local()
+    request_key = staticmethod(Transport.request_key)
+
+    def __init__(self, pool: ThreadPoolExecutor, cache: Cache, token: str, fault: str | None) -> None:
+        self.fault = fault
+        self.has_tried_condition = False
+        self._may_send = threading.Semaphore(0)
+        self._has_stopped = threading.Semaphore(0)
+        self.result = pool.submit(self._run, cache, token)
+        self.result.add_done_callback(lambda _: self._has_stopped.release())
+        self._has_stopped.acquire()
+
+    def run_until(self, is_far_enough: Callable[[], bool] = lambda: False) -> None:
+        while not self.result.done() and not is_far_enough():
+            self._may_send.release()
+            self._has_stopped.acquire()
+
+    def run_requests(self, count: int) -> None:
+        sent = itertools.count()
+        self.run_until(lambda: next(sent) == count)
+
+    def finish(self) -> bool:
+        self.run_until()
+        return self.result.result()
+
+    def _run(self, cache: Cache, token: str) -> bool:
+        self.current.delete = self
+        return cache.delete(token)
+
+    @staticmethod
+    async def intercept(transport: Transport, request: Request, *arguments: Any, **options: Any) -> Response:
+        delete = getattr(SteppedDelete.current, "delete", None)
+        fault = None
+        if delete:
+            delete._has_stopped.release()
+            assert delete._may_send.acquire(timeout=60)
+        if delete and "If-Match" in request.headers:
+            fault = None if delete.fault == "lost response" and delete.has_tried_condition else delete.fault
+            delete.has_tried_condition = True
+
+        if fault == "no majority":
+            raise StoreError("no majority", 503, "unavailable")
+        response = await SteppedDelete.request_key(transport, request, *arguments, **options)
+        if fault == "lost response":
+            request.may_be_applied = True
+            raise StoreError("no response", 504, "timeout")
+        return response
+
+
+@pytest.mark.parametrize("rival_stalls", [False, True])
+@pytest.mark.parametrize("is_touched", [False, True])
+@pytest.mark.parametrize("rival_fault", FAULTS)
+@pytest.mark.parametrize("fault", FAULTS)
+def test_token_is_redeemed_once_wherever_a_rival_interrupts(
+    healthy: Cluster, key: str, fault: str | None, rival_fault: str | None, is_touched: bool, rival_stalls: bool
+) -> None:
+    cache = cache_of(healthy, key)
+
+    with mock.patch.object(Transport, "request_key", SteppedDelete.intercept), ThreadPoolExecutor(2) as pool:
+        for step in itertools.count(1):
+            token = str(step)
+            cache.set(token, "secret")
+            first = SteppedDelete(pool, cache, token, fault)
+            first.run_requests(step)
+            if first.result.done():
+                assert first.finish()
+                break
+
+            if is_touched:
+                cache.touch(token)
+            rival = SteppedDelete(pool, cache, token, rival_fault)
+            rival.run_until(lambda rival=rival: rival_stalls and rival.has_tried_condition)
+
+            assert first.finish() + rival.finish() <= 1, f"the rival came after request {step}"
+            # A new value may keep the version's base, and no claim of the race must stand in its way.
+            assert cache.add(token, "another secret")
+            assert SteppedDelete(pool, cache, token, None).finish()
 
 
 def test_save_after_clear_stores_nothing(healthy: Cluster, key: str) -> None:
