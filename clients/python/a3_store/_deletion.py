@@ -108,7 +108,14 @@ class Claim:
 
     def is_ahead_of_claimants(self) -> bool:
         """Whether no claimant has finished yet. Its plain delete would have replaced the base."""
-        return _or_else(lambda: _base_of(_read(self._store, self._key).version) == self._base, False)
+        return self._current_base() == self._base
+
+    def is_base_replaced(self) -> bool:
+        return self._current_base() not in (self._base, UNKNOWN)
+
+    def _current_base(self) -> str:
+        """Returns the base of the claimed key's value or tombstone."""
+        return _or_else(lambda: _base_of(_read(self._store, self._key).version), UNKNOWN)
 
     def _is_door_open(self) -> bool:
         return _version_of(self._store, self._door_key) == ABSENT
@@ -173,8 +180,9 @@ class Deletion:
 
         # A loser deletes too, because the race may have no winner.
         if current in (version, UNKNOWN):
-            self._delete_unconditionally(version)
-            return Round(current == version and claim.is_held())
+            # If the base remains, a conditional delete has removed the value, and may win.
+            is_replaced = self._delete_unconditionally(version) or claim.is_base_replaced()
+            return Round(current == version and is_replaced and claim.is_held())
 
         if not conditional.may_be_applied:
             return Round(False, current)
@@ -202,8 +210,11 @@ class Deletion:
             return False, response.version or ABSENT
         return response.status < 300, ABSENT
 
-    def _delete_unconditionally(self, version: str) -> None:
-        """An ordinary retry could erase a value that someone has set after seeing the key gone."""
+    def _delete_unconditionally(self, version: str) -> bool:
+        """Returns False if it stops without an acknowledgment, because the version is gone.
+
+        An ordinary retry could erase a value that someone has set after seeing the key gone.
+        """
         deadline = monotonic() + self._transport.settings.timeout
         while True:
             self._check_cluster()
@@ -211,12 +222,12 @@ class Deletion:
             request.stops_if_uncertain = True
             try:
                 run_sync(self._transport.request_key(request))
-                return
+                return True
             except StoreError as error:
                 if not (error.is_transient and error.may_be_applied):
                     raise
                 if self._is_superseded(version, error):
-                    return
+                    return False
                 if monotonic() >= deadline:
                     raise
 

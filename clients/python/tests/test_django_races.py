@@ -12,6 +12,7 @@ from unittest import mock
 import pytest
 
 from a3_store import Store, StoreError
+from a3_store._errors import set_outcome
 from a3_store._requests import Request
 from a3_store._responses import Response
 from a3_store._settings import Address
@@ -23,8 +24,8 @@ from a3_store.testing import Cluster
 # Enough keys that some of them have a replica on the dead node.
 KEY_COUNT = 12
 DATA = {"user": "ada"}
-# What a conditional delete may meet.
-FAULTS = ["no majority", "lost response", None]
+# What a delete may meet. Without a majority, it may also lose its first plain delete.
+FAULTS = ["no majority", "lost plain delete", "lost response", None]
 
 
 def cache_of(cluster: Cluster, prefix: str) -> Cache:
@@ -202,21 +203,31 @@ class SteppedDelete:
     @staticmethod
     async def intercept(transport: Transport, request: Request, *arguments: Any, **options: Any) -> Response:
         delete = getattr(SteppedDelete.current, "delete", None)
-        fault = None
-        if delete:
-            delete._has_stopped.release()
-            assert delete._may_send.acquire(timeout=60)
-        if delete and "If-Match" in request.headers:
-            fault = None if delete.fault == "lost response" and delete.has_tried_condition else delete.fault
-            delete.has_tried_condition = True
+        if not delete:
+            return await SteppedDelete.request_key(transport, request, *arguments, **options)
+        delete._has_stopped.release()
+        assert delete._may_send.acquire(timeout=60)
 
-        if fault == "no majority":
+        is_conditional = "If-Match" in request.headers
+        is_first_condition = is_conditional and not delete.has_tried_condition
+        delete.has_tried_condition |= is_conditional
+        if is_conditional and delete.fault in ("no majority", "lost plain delete"):
             raise StoreError("no majority", 503, "unavailable")
+        if request.method == "DELETE" and delete.fault == "lost plain delete":
+            delete.fault = "no majority"
+            raise no_response(request)
+
         response = await SteppedDelete.request_key(transport, request, *arguments, **options)
-        if fault == "lost response":
-            request.may_be_applied = True
-            raise StoreError("no response", 504, "timeout")
+        if is_first_condition and delete.fault == "lost response":
+            raise no_response(request)
         return response
+
+
+def no_response(request: Request) -> StoreError:
+    request.may_be_applied = True
+    error = StoreError("no response", 0, "unreachable")
+    set_outcome(error, may_be_applied=True)
+    return error
 
 
 @pytest.mark.parametrize("rival_stalls", [False, True])

@@ -210,6 +210,7 @@ def run_phases(cluster: Cluster, processes: dict[str, list[Process]], seed: int,
     # On an overloaded machine, any node may stall. A call that has timed out shows when.
     timeouts = [call for key in all_keys for call in key.calls if call.has_failed and "overtaken" not in str(call.result)]
     stalls = [(call.start, call.start + CLIENT_TIMEOUT) for call in timeouts]
+    note(f"{len(stalls)} calls have timed out")
     faults.onsets += stalls
     faults.outages += stalls
     return all_keys, faults
