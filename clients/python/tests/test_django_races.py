@@ -192,6 +192,9 @@ class SteppedDelete:
         sent = itertools.count()
         self.run_until(lambda: next(sent) == count)
 
+    def try_condition(self) -> None:
+        self.run_until(lambda: self.has_tried_condition)
+
     def finish(self) -> bool:
         self.run_until()
         return self.result.result()
@@ -252,7 +255,10 @@ def test_token_is_redeemed_once_wherever_a_rival_interrupts(
             if is_touched:
                 cache.touch(token)
             rival = SteppedDelete(pool, cache, token, rival_fault)
-            rival.run_until(lambda rival=rival: rival_stalls and rival.has_tried_condition)
+            if rival_stalls:
+                rival.try_condition()
+            else:
+                rival.finish()
 
             assert first.finish() + rival.finish() <= 1, f"the rival came after request {step}"
             # A new value may keep the version's base, and no claim of the race must stand in its way.

@@ -121,8 +121,11 @@ def test_claimant_does_not_adopt_the_version_of_a_rival(healthy: Cluster, key: s
     store = healthy.connect(timeout=30)
     rival_versions = []
 
-    with losing_first_response(healthy, lambda: rival_versions.append(Claim(store, key)._write(key))) as proxy:
-        version = Claim(cache_at(proxy, key)._store, key)._write(key)
+    def write_claim(store: Store) -> str:
+        return Claim(store, "", key, "0-1-0")._write(key)
+
+    with losing_first_response(healthy, lambda: rival_versions.append(write_claim(store))) as proxy:
+        version = write_claim(cache_at(proxy, key)._store)
 
     assert version not in rival_versions
 
