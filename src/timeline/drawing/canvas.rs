@@ -54,14 +54,16 @@ impl Font {
     pub(super) const SMALL: Self = Self { size: 12.0, is_bold: false };
     pub(super) const TAG: Self = Self { size: 12.0, is_bold: true };
 
-    /// Estimates how wide `text` is when set in Helvetica.
+    /// Estimates how wide `text` is when set in Helvetica. It is drawn at this width in any font.
     pub(super) fn width(self, text: &str) -> f32 {
         let em = |c: char| match c {
             ' ' | 'i' | 'j' | 'l' | 'I' | '.' | ',' | ':' | '/' | '\\' | '\'' | 't' | 'f' => 0.29,
             'r' | '-' | '(' | ')' | '"' | '{' | '}' | '[' | ']' => 0.37,
             'm' | 'w' | 'M' | 'W' | '@' | '%' => 0.86,
             'A'..='Z' => 0.68,
-            '\0'..='\u{7ff}' => 0.56,
+            // Combining accents, and then the alphabets. Symbols and ideographs are wider.
+            '\u{300}'..='\u{36f}' => 0.0,
+            '\0'..='\u{1fff}' => 0.56,
             _ => 1.05,
         };
 
@@ -203,10 +205,17 @@ impl Canvas {
         let position = format!(r#"x="{x:.1}" y="{:.1}""#, y + font.size * 0.35);
         let weight = if font.is_bold { r#" font-weight="bold""# } else { "" };
         let style = format!(r#"font-size="{}"{weight} fill="currentColor""#, font.size);
-        let text = escape(text);
 
-        let attributes = format!(r#"{position} {style} class="tl-{class}" color="{color}""#);
-        self.push_markup(layer, &format!("<text {attributes}>{text}</text>"));
+        // The reader's font may be wider than the one that the layout assumes. Every space has
+        // been measured, so none may collapse.
+        let width = format!(
+            r#"textLength="{:.1}" lengthAdjust="spacingAndGlyphs" xml:space="preserve""#,
+            font.width(text)
+        );
+
+        let attributes =
+            format!(r#"{position} {width} {style} class="tl-{class}" color="{color}""#);
+        self.push_markup(layer, &format!("<text {attributes}>{}</text>", escape(text)));
     }
 
     /// Draws text on a background patch, which hides any arrows behind it.
