@@ -8,31 +8,20 @@ Installs the same tools as the `console` check. Leaves screenshots under target/
 import argparse
 import contextlib
 import functools
-import json
 import os
 import pathlib
 import re
 import shutil
-import subprocess
-import tempfile
 import time
 import urllib.parse
-from collections.abc import Iterator
-from typing import Any, TypeAlias
+from typing import Any
 
 from browser import Browser, browsing, check_accessible, screenshot
-from cluster import ROOT, SETTINGS, Client, Cluster, Failed, adjacent_ports, check, debian, note, program, run, say, spawn, wait_until
+from cluster import ROOT, Cluster, adjacent_ports, check, debian, note, program, run, say, spawn, wait_until
+from dev_console import DEADLINE, LAPTOP, NODES, Dev, Locator, Page, dev_cluster, go, inject, opened, passes, press
 
-# Playwright types.
-Page: TypeAlias = Any
-Locator: TypeAlias = Any
-
-NODES = 3
-# The number of seconds to wait for anything. It allows for an overloaded machine.
-DEADLINE = 120
 # A short lesson with a fault and a question.
 LESSON = 4
-LAPTOP = {"width": 1366, "height": 768}
 # Scaled to the 830 px of a page on GitHub, the console's 11 px text still measures 10 px.
 FIGURE = {"width": 900, "height": 768}
 PHONE = {"width": 360, "height": 740}
@@ -50,74 +39,12 @@ Now it is green.
 """
 
 
-class Dev:
-    """A running `a3 dev`."""
-
-    def __init__(self, port: int) -> None:
-        self.port = port
-
-    def url(self, node: int) -> str:
-        return f"http://127.0.0.1:{self.port + node - 1}"
-
-    def ask(self, request: dict[str, object], node: int = 1) -> Any:
-        """Sends a request to /dev as the console would. Returns the response, or None if the request fails."""
-        with contextlib.closing(Client(self.port + node - 1, DEADLINE)) as client:
-            answer = client.ask("POST", "/dev", json.dumps(request), {"Content-Type": "application/json"})
-        return answer.json() if answer.ok else None
-
-
-@contextlib.contextmanager
-def dev_cluster(*flags: str, nodes: int = NODES) -> Iterator[Dev]:
-    with contextlib.ExitStack() as held:
-        folder = held.enter_context(tempfile.TemporaryDirectory(prefix="a3-", ignore_cleanup_errors=True))
-        port, log = adjacent_ports(2 * nodes, held), os.path.join(folder, "dev.log")
-        ports = ["--base-port", str(port), "--mesh-base-port", str(port + nodes)]
-        options = [*flags, "--nodes", str(nodes), "--dir", os.path.join(folder, "cluster"), *ports]
-        env = {name: value for name, value in os.environ.items() if name not in SETTINGS}
-        process = spawn([program(), "dev", *options], log, env)
-        dev = Dev(port)
-        try:
-            wait_until("a3 dev is ready", lambda: process.poll() is not None or dev.ask({"do": "words"}), DEADLINE)
-            check(process.poll() is None, "a3 dev runs")
-            yield dev
-        except Failed:
-            with open(log, errors="replace") as lines:
-                say("".join(f"    | {line}" for line in lines.readlines()[-20:]))
-            raise
-        finally:
-            process.terminate()
-            with contextlib.suppress(subprocess.TimeoutExpired):
-                process.wait(DEADLINE)
-
-
-def opened(browser: Browser, url: str, **options: Any) -> Page:
-    page = browser.page(**{"viewport": LAPTOP, **options})
-    page.set_default_timeout(DEADLINE * 1000)
-    page.goto(url)
-    page.locator("#connection", has_text="live").wait_for()
-    return page
-
-
-def press(within: Page | Locator, name: str) -> None:
-    within.get_by_role("button", name=name, exact=True).click()
-
-
 def line(page: Page, verb: str, a: int, b: int) -> Locator:
     return page.get_by_role("button", name=f"{verb} the link between n{a} and n{b}")
 
 
-def go(page: Page, view: str) -> None:
-    page.locator(f"#tab-{view}").click()
-    page.locator(f"#view-{view}").wait_for()
-
-
 def card(page: Page, node: int) -> Locator:
     return page.locator(f".views li[data-key='{node}']")
-
-
-def inject(page: Page, node: int, fault: str) -> None:
-    page.get_by_role("combobox", name="Selected node").select_option(str(node))
-    press(page, fault)
 
 
 def healed(page: Page) -> None:
@@ -344,16 +271,6 @@ def glossary(page: Page, dev: Dev) -> None:
     check(used and used <= known, f"the glossary defines all {len(used)} terms on the page {used - known or ''}".rstrip())
     way(page, "quorum").locator(".term").focus()
     check("quorum" in page.get_by_role("tooltip").inner_text(), "a term shows its tooltip on keyboard focus")
-
-
-def passes(slide: Locator) -> bool:
-    """Runs a lesson step and returns whether it passed."""
-    press(slide, "Run")
-    slide.locator(".primary:enabled").wait_for()
-    has_passed = bool(slide.locator(".primary").inner_text().startswith("Next"))
-    if not has_passed:
-        say(slide.inner_text())
-    return has_passed
 
 
 def lesson(page: Page, dev: Dev) -> None:
