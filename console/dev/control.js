@@ -16,7 +16,8 @@ const FORWARD_ADVICE = "If the cluster is remote, forward each node's port under
 /** @type {{ snapshot: Snapshot, dev: Dev, own: number, redraw: () => void }} */
 export const now = { redraw() {} };
 export const toast = el("p", { class: "notice toast", role: "alert" });
-let received = 0, timer, isMoving = false, selection, homes = [], clusterId;
+let received = 0, timer, isMoving = false, selection = handover.arrived.selection, homes = [], clusterId;
+handover.sources.selection = () => selected()?.node;
 
 /** @param {Snapshot} snapshot */
 export function receive(snapshot) {
@@ -108,11 +109,11 @@ async function refuge(ending) {
 }
 
 /** Returns whether the page moves. @param {string | undefined} url @param {string} why see `handover.pack` */
-function moveTo(url, why) {
+async function moveTo(url, why) {
   if (!url || isMoving) return isMoving;
   const hash = handover.pack(now.own, why);
   isMoving = !!hash;
-  if (hash) location.replace(new URL(hash, new URL(url, location)));
+  if (hash) await handover.leave(new URL(hash, new URL(url, location)));
   else warn("Your drafts in Keys are too large to take to another node, so the page stays here.");
   return isMoving;
 }
@@ -123,7 +124,7 @@ export const move = (ending, why) => refuge(ending).then(url => moveTo(url, why)
 /** Sends a request that ends the page's own node, provided that the page can move. @param {object} request */
 export async function orderAndMove(request) {
   const url = await refuge([now.own]);
-  if (url) return moveTo(url, request.do) && order(request);
+  if (url) return await moveTo(url, request.do) && order(request);
   const hasPeers = nodes().some(row => life(row) === "running" && row.node !== now.own);
   warn(hasPeers ? `n${now.own} serves this page, and your browser cannot reach another node. Choose another node, or use a terminal. ${FORWARD_ADVICE}`
     : `n${now.own} is the last node that serves this page. Start another node first.`);

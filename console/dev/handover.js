@@ -1,6 +1,7 @@
 /**
  * What the page takes along when it moves to another node. Each port has its own storage, so the
  * state travels in the fragment of the address, which the browser sends to no server.
+ * The tab's history travels too, because Back would otherwise lead to the node that has stopped.
  */
 import * as form from "../form.js";
 import * as keys from "../keys.js";
@@ -19,11 +20,34 @@ function unpack() {
   if (!location.hash.startsWith(PREFIX)) return {};
   try {
     const state = JSON.parse(decodeURIComponent(location.hash.slice(PREFIX.length)));
-    history.replaceState(null, "", `#${state.view}`);
+    const [first, ...later] = state.views;
+    history.replaceState(null, "", `#${first}`);
+    for (const view of later) history.pushState(null, "", `#${view}`);
     return state;
   } catch {
     return {};
   }
+}
+
+/** This page's entries in the tab's history, oldest first. Older browsers do not list them. */
+const ownEntries = () => window.navigation?.entries().filter(entry => entry.sameDocument) ?? [];
+
+/** The views that lead to the current one, followed by that one. */
+function visitedViews() {
+  const entries = ownEntries(), view = location.hash.slice(1);
+  const earlier = entries.filter(({ index }) => index < navigation.currentEntry.index).map(({ url }) => new URL(url).hash.slice(1));
+  // Only adding an entry removes those that Forward leads to.
+  return entries.length > 1 && !earlier.length ? [view, view] : [...earlier, view];
+}
+
+/** Opens the next page in place of this page's first entry in the history. @param {URL} url */
+export async function leave(url) {
+  const [first] = ownEntries();
+  // This page must not show the view that it passes through.
+  addEventListener("hashchange", event => event.stopImmediatePropagation(), { capture: true });
+  // If the browser refuses, the page must still move.
+  if (first) await navigation.traverseTo(first.key).committed.catch(() => {});
+  location.replace(url);
 }
 
 /** The fragment for the next page, unless it is too long. @param {number} from @param {keyof REASONS} why */
@@ -31,7 +55,7 @@ export function pack(from, why) {
   const open = form.openId(), drafts = new Map(form.drafts);
   if (open !== undefined) drafts.set(open, form.draft());
   const forms = Object.entries(sources).map(([name, source]) => [name, source()]);
-  const state = { ...Object.fromEntries(forms), from, why, view: location.hash.slice(1), drafts: [...drafts], open };
+  const state = { ...Object.fromEntries(forms), from, why, views: visitedViews(), drafts: [...drafts], open };
   const hash = PREFIX + encodeURIComponent(JSON.stringify(state));
   if (hash.length > LENGTH_MAX) return undefined;
   removeEventListener("beforeunload", form.guard);
