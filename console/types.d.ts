@@ -116,7 +116,9 @@ export interface Dev {
   nodes: DevNode[];
   faults: { cuts: [number, number][]; slow_ms: [number, number][]; clock_ms: [number, number][]; disks: [number, "full" | "frozen"][] };
   drops: number[];
-  step: { run: number; lesson: number; step: number; running: boolean } | null;
+  /** Changes whenever a run of a lesson begins or ends, in the console or in a terminal. */
+  lesson_run: number;
+  step: { run: number; lesson: number; step: number; attempt: number; running: boolean } | null;
   setup: { running: boolean; error: string | null } | null;
   load: Load | null;
 }
@@ -163,12 +165,15 @@ export interface Step {
   why: string;
 }
 
-/** The latest run of a step. */
+/** A step within a run of a lesson. */
 export interface StepRun {
   run: number;
   lesson: number;
   step: number;
+  attempt: number;
   running: boolean;
+  guess: number | null;
+  restarted_n1: boolean;
   result: { passed: boolean; commands: CommandRun[]; verdict: string | null } | null;
   since_ms: number | null;
   renamed: Lesson | null;

@@ -1,7 +1,7 @@
 /**
  * The view "Learn": lessons and challenges, one step at a time, beside the timeline of their key.
- * The address contains the progress, as `#learn/LESSON/STEP/GUESS/RUN`, so a lesson continues when
- * the page moves to another node. The check of a challenge is the step after its last one.
+ * `a3 dev` owns the running lesson and its results. The address, `#learn/LESSON/STEP/GUESS/RUN`,
+ * says which step of which run this tab shows. The check of a challenge is the step after its last one.
  *
  * @typedef {import("../types").Lesson} Lesson @typedef {import("../types").StepRun} StepRun
  */
@@ -22,14 +22,14 @@ const ENDING = /\b(?:kill|pause|stop|leave) n?(\d+)/g;
 const parts = {};
 /** @type {Lesson[] | undefined} */
 let lessons;
-/** The progress. `run` is 0 before the step runs, and `guess` is -1 before a guess. */
-let at = {}, last = "all", isBusy = false, poll;
-/** The latest run of a step of this lesson, which may be unfinished. @type {StepRun | undefined} */
-let latest;
-/** The key of the timeline, when the lesson began, and the number of revealed hints. */
+/** The address. `run` is 0 before the first step runs, and `guess` is -1 before a guess. */
+let at = {}, last = "all", isFetching = false, isStarting = false, poll;
+/** The steps of the run that `a3 dev` reported last, which need not be this tab's. @type {StepRun[]} */
+let reported = [];
+/** The key of the timeline, and the number of revealed hints. */
 let attempt = {};
-/** The offer on the page, as JSON. */
-let offered;
+/** The state of `a3 dev` that the page shows, as JSON. */
+let drawn;
 
 export function build(root) {
   parts.root = root;
@@ -48,11 +48,13 @@ export function show(rest) {
     picture.draw(parts.picture);
     if (isSolving()) parts.bench.draw();
     else parts.player.refresh();
-    if (JSON.stringify(need()) !== offered) draw();
+    if (!isStarting && devState() !== drawn) draw();
   };
   last = rest || last;
   const [lesson, step = 1, guess = 0, run = 0] = last.split("/").map(Number);
-  if (lesson !== at.lesson || (step === 1 && !run)) [latest, attempt] = [undefined, { hints: 0 }];
+  if (lesson !== at.lesson || run !== at.run) attempt = { hints: 0 };
+  // A later step depends on the earlier ones, so it exists only within a run.
+  if (lesson && !run && step !== 1) return show(String(lesson));
   at = { lesson, step: step - 1, guess: guess - 1, run };
   history.replaceState(null, "", `#learn/${last}`);
   draw();
@@ -68,44 +70,59 @@ export function update(snapshot) {
   findKey();
 }
 
-const change = ({ step = at.step, guess = at.guess, run = at.run }) => show(`${at.lesson}/${step + 1}/${guess + 1}/${run}`);
-const current = () => lessons?.find(({ number }) => number === at.lesson);
-const isSolving = () => !!current()?.challenge && at.step === current().steps.length;
-const started = () => (latest?.run === at.run ? latest : undefined);
+const addressOf = ({ lesson, step, guess, run }) => `${lesson}/${step + 1}/${guess + 1}/${run}`;
+const change = changes => show(addressOf({ ...at, ...changes }));
+const devState = () => JSON.stringify([need(), now.dev.lesson_run, now.dev.step]);
+const hasEnded = () => !!at.run && (at.run !== now.dev.lesson_run || at.lesson !== now.dev.step?.lesson);
+/** The reported steps of this tab's run. */
+const steps = () => (reported[0]?.run === at.run && !hasEnded() ? reported : []);
+const since = () => steps()[0]?.since_ms ?? undefined;
+const current = () => lessons && ((steps()[at.step] ?? steps().at(-1))?.renamed ?? lessons.find(({ number }) => number === at.lesson));
+const isSolving = () => !hasEnded() && !!current()?.challenge && at.step === current().steps.length;
 const finished = () => (started()?.running ? undefined : started());
 /** The changes that must come before the first guess. */
 const need = () => (at.step === 0 && (!at.run || finished()?.error) ? setup.needed() : undefined);
 
-/** Fetches the lessons, or the result of the step that runs. */
+/** The shown step, once any tab has started it. It counts as running until its report arrives. */
+function started() {
+  if (!at.run || hasEnded()) return undefined;
+  const { step, attempt: newest } = now.dev.step, report = steps()[at.step];
+  const isAwaited = at.step === step ? !(report?.attempt >= newest) : at.step < step && !report;
+  return isAwaited ? { running: true } : report;
+}
+
+/** Whether `reported` has the final result of the step that was started last. */
+function isReported() {
+  const { step } = now.dev, latest = reported.at(-1);
+  return !step || (latest?.run === step.run && latest.attempt >= step.attempt && !latest.running);
+}
+
+/** Fetches the lessons, or the results of the running lesson. */
 async function fetchMissing() {
-  // After a move to another node, the previous step's result tells when the lesson began.
-  const isComplete = at.run ? finished() : at.step === 0 || latest;
-  if (isBusy || (lessons && isComplete)) return;
-  const { lesson, run, step } = at, wantsLessons = !lessons;
-  isBusy = true;
+  if (isFetching || (lessons && isReported())) return;
+  const wantsLessons = !lessons;
+  isFetching = true;
   clearTimeout(poll);
   const { ok, status, body, problem } = await send({ do: wantsLessons ? "lessons" : "step-result" });
-  isBusy = false;
+  isFetching = false;
   // Without a status, a step may have ended this node.
   if (!ok) return status && warn(problem.detail);
+  if (parts.root.hidden) return;
   poll = setTimeout(fetchMissing, POLL_MS);
   if (wantsLessons) lessons = body;
   else {
-    if (run !== at.run || lesson !== at.lesson || (run && JSON.stringify(body) === JSON.stringify(latest))) return;
-    if (body?.lesson === lesson) attempt.since = body.since_ms ?? undefined;
-    if (body?.renamed) lessons[body.lesson - 1] = body.renamed;
-    // Each `a3 dev` counts its runs from 1.
-    const isOurs = body?.run === run && body.lesson === lesson && body.step === step;
-    latest = isOurs ? body : run ? { run, error: "The result of this step is no longer available." } : {};
+    const all = body ? [...body.earlier, body] : [];
+    if (JSON.stringify(all) === JSON.stringify(reported)) return;
+    reported = all;
   }
-  if (!parts.root.hidden) draw();
+  if (!isStarting) draw();
 }
 
 /** A user's own lesson may name no key. It then shows the one that it used last. */
 async function findKey() {
-  if (!attempt.since || current()?.key !== null) return;
+  if (!since() || current()?.key !== null) return;
   const newest = (await send({ do: "keys" })).body?.[0];
-  if (!(newest?.at_ms >= attempt.since) || newest.path === attempt.key) return;
+  if (!(newest?.at_ms >= since()) || newest.path === attempt.key) return;
   attempt.key = newest.path;
   openTimeline();
 }
@@ -113,38 +130,69 @@ async function findKey() {
 function openTimeline() {
   const key = current()?.key ? nameOf(current().key) : attempt.key;
   for (const title of parts.titles) replace(title, "Timeline", key && " of ", key && el("code", {}, shown(key)));
-  if (isSolving()) parts.bench.open(key, attempt.since);
+  if (isSolving()) parts.bench.open(key, since());
   // Before the first step, the timeline of an earlier attempt would give the answer away.
-  else parts.player.open(attempt.since && key, attempt.since);
+  else parts.player.open(since() && key, since());
 }
 
 /** Runs the current step, or the check of a challenge. @param {Event} event */
 async function start({ target: pressed }) {
   pressed.disabled = true;
   const ending = (current().steps[at.step]?.commands ?? []).flatMap(({ line }) => [...line.matchAll(ENDING)].map(found => Number(found[1])));
-  const next = (now.dev.step?.run ?? 0) + 1, endsOwn = ending.includes(now.own);
-  const { ok, status, body } = await order({ do: "step", lesson: at.lesson, step: at.step });
+  const from = at, { lesson, step, run } = at, guess = started()?.guess ?? at.guess;
+  isStarting = true;
+  const { ok, status, body } = await order({ do: "step", lesson, step, run, guess: guess < 0 ? null : guess });
+  isStarting = false;
+  if (at === from && !parts.root.hidden) change({ run: ok ? body.lesson_run : run });
   // The step may end this node before it responds.
-  if (!ok && (status || !endsOwn)) return draw();
-  change({ run: body?.step.run ?? next });
-  if (endsOwn) move(ending, "step");
+  if (ending.includes(now.own) && (ok || !status)) move(ending, "step");
 }
 
+/** Ends this tab's run, which cancels its step, and heals its faults. Another run is left alone. */
+async function startAgain() {
+  const { lesson, run } = at, isRunning = run && !hasEnded();
+  isStarting = true;
+  if (isRunning && (await order({ do: "end-lesson", run })).ok) await order({ do: "heal" });
+  isStarting = false;
+  if (at.run === run && !parts.root.hidden) show(String(lesson));
+}
+
+/** Leaves a finished lesson, and heals its faults. @param {number | "all"} next */
+function leave(next) {
+  order({ do: "heal" });
+  location.hash = `learn/${next}`;
+}
+
+/** Names an unfinished lesson that this tab does not show, because beginning another one would end it. */
+function runningElsewhere() {
+  const { step } = now.dev, lesson = step && lessons?.find(({ number }) => number === step.lesson);
+  if (!lesson || (step.run === at.run && !hasEnded())) return undefined;
+  const latest = reported.at(-1), isLast = step.step === lesson.steps.length - (lesson.challenge ? 0 : 1);
+  if (isLast && latest?.run === step.run && latest.result?.passed) return undefined;
+  return el("p", { class: "said elsewhere" }, `Lesson ${lesson.number} is in progress. `,
+    el("a", { href: `#learn/${addressOf({ ...step, guess: -1 })}` }, "Continue it"), ", or run the first step of any lesson to end it.");
+}
+
+const ended = () => el("section", { class: "panel slide" },
+  el("p", { role: "status" }, "This run of the lesson has ended. The cluster runs one lesson at a time, for all tabs and terminals."),
+  el("div", { class: "row" }, button("Start again", startAgain, { class: "primary" })));
+
 function draw() {
-  offered = JSON.stringify(need());
+  drawn = devState();
   const lesson = current(), focused = document.activeElement, hadFocus = focused === document.body || focused.closest(".lesson");
-  parts.split.hidden = !lesson?.steps[at.step];
+  parts.split.hidden = hasEnded() || !lesson?.steps[at.step];
   parts.bench.root.hidden = !isSolving();
-  replace(parts.step, !parts.split.hidden && (offered ? setup.offer(need()) : slide(lesson, finished())));
+  replace(parts.step, !parts.split.hidden && (need() ? setup.offer(need(), () => show(String(at.lesson))) : slide(lesson, finished())));
   replace(parts.goal, isSolving() && goal(lesson, finished()));
   openTimeline();
+  replace(parts.top, runningElsewhere(), lesson && hasEnded() && ended());
   const shownSlide = parts.root.querySelector(".slide");
-  replace(parts.top, !shownSlide && (lessons ? contents() : empty("Loading the lessons …")));
+  if (!shownSlide) parts.top.append(lessons ? contents() : empty("Loading the lessons …"));
   if (!shownSlide) return;
   shownSlide.prepend(el("div", { class: "head" }, el("h2", {}, `${lesson.number}. ${lesson.title}`),
     !lesson.challenge && el("span", { class: "quiet" }, `Step ${at.step + 1} of ${lesson.steps.length}`), el("a", { href: "#learn/all" }, "All lessons")));
   shownSlide.tabIndex = -1;
-  if (at.run) shownSlide.lastChild.scrollIntoView({ block: "nearest" });
+  if (started()) shownSlide.lastChild.scrollIntoView({ block: "nearest" });
   else if (at.guess < 0) scrollTo(0, 0);
   if (hadFocus) (shownSlide.querySelector(".primary:enabled") ?? shownSlide).focus({ preventScroll: true });
 }
@@ -161,7 +209,8 @@ function contents() {
 
 const marked = line => inline(line, current().words);
 const paragraphs = all => all.split("\n\n").filter(Boolean).map(line => el("p", {}, ...marked(line)));
-const restart = () => button("Start again", () => show(String(at.lesson)), { class: "link" });
+const restart = () => button("Start again", startAgain, { class: "link" });
+const restartNote = run => run?.restarted_n1 && el("p", { class: "quiet" }, "The lesson is over, so n1 was started again. It serves the console's usual address.");
 
 /** The goal of a challenge, its hints, and the verdict of its check. @param {Lesson} lesson @param {StepRun} [run] */
 function goal(lesson, run) {
@@ -176,7 +225,8 @@ function goal(lesson, run) {
   return el("section", { class: "panel slide" }, ...paragraphs(lesson.challenge.goal), !passed && revealed,
     el("div", { class: "result", role: "status" },
       run && el("p", { class: "verdict" }, passed ? state("ok", "Check passed.") : state("warn", "The last check failed."), " ", ...marked(run.error ?? run.result.verdict)),
-      ...(passed ? paragraphs(lesson.end) : [])),
+      ...(passed ? paragraphs(lesson.end) : []),
+      restartNote(run)),
     el("div", { class: "row" }, button(label, action, { class: "primary", disabled: !action }),
       !passed && button("Hint", reveal, { disabled: attempt.hints === hints.length }), restart()));
 }
@@ -184,27 +234,29 @@ function goal(lesson, run) {
 /** @param {Lesson} lesson @param {StepRun} [run] */
 function slide(lesson, run) {
   const step = lesson.steps[at.step], { question } = step, passed = run?.result?.passed, isLast = at.step + 1 === lesson.steps.length && !lesson.challenge;
-  const option = (line, guess) => el("button", { type: "button", class: passed && guess === question.answer && "right", "aria-pressed": String(guess === at.guess), disabled: !!at.run, onclick: () => change({ guess }) }, ...marked(line).map(part => (part.matches?.(".term") ? part.textContent : part)));
-  const mustGuess = question && at.guess < 0, [label, action] = onward(lesson, run);
+  const guessed = started()?.guess ?? at.guess;
+  const option = (line, guess) => el("button", { type: "button", class: passed && guess === question.answer && "right", "aria-pressed": String(guess === guessed), disabled: !!started(), onclick: () => change({ guess }) }, ...marked(line).map(part => (part.matches?.(".term") ? part.textContent : part)));
+  const mustGuess = question && guessed < 0 && !started(), [label, action] = onward(lesson, run);
   return el("section", { class: "panel slide" }, ...paragraphs(step.text),
     question && el("div", { class: "guess", role: "group", "aria-label": "Your guess" }, el("h3", {}, ...marked(question.text)), ...question.options.map(option)),
     el("pre", { class: "value terminal", tabindex: 0 }, ...transcript(step, started())),
     el("div", { class: "result", role: "status" },
       run && !passed && el("p", { class: "hint" }, run.error ?? `The lesson expected "${run.result.commands.at(-1).missing}". ${run.result.verdict ?? "Has a fault or another client changed the cluster?"}`),
-      passed && question && el("p", { class: "verdict" }, ...(at.guess === question.answer ? [state("ok", "You guessed right.")] : [state("warn", "Not quite."), " The right answer is “", ...marked(question.options[question.answer]), "”."])),
-      ...(passed ? paragraphs(`${step.why}\n\n${isLast ? lesson.end : ""}`) : [])),
+      passed && question && el("p", { class: "verdict" }, ...(guessed === question.answer ? [state("ok", "You guessed right.")] : [state("warn", "Not quite."), " The right answer is “", ...marked(question.options[question.answer]), "”."])),
+      ...(passed ? paragraphs(`${step.why}\n\n${isLast ? lesson.end : ""}`) : []),
+      restartNote(run)),
     el("div", { class: "row" }, button(label, action, { class: "primary", disabled: !action || mustGuess }),
       mustGuess && el("span", { class: "quiet" }, "Guess first."),
-      at.step > 0 && restart()));
+      !!at.run && restart()));
 }
 
 /** The label and the action of the main button. @param {Lesson} lesson @param {StepRun} [run] */
 function onward(lesson, run) {
-  if (at.run && !run) return ["Running …"];
+  if (started()?.running) return ["Running …"];
   if (!run?.result?.passed) return [isSolving() ? "Check" : run ? "Run again" : "Run", start];
-  if (lesson.steps[at.step + 1] || (lesson.challenge && !isSolving())) return ["Next", () => change({ step: at.step + 1, guess: -1, run: 0 })];
-  const isLast = lesson === lessons.at(-1);
-  return [isLast ? "All lessons" : "Next lesson", () => (location.hash = `learn/${isLast ? "all" : lesson.number + 1}`)];
+  if (lesson.steps[at.step + 1] || (lesson.challenge && !isSolving())) return ["Next", () => (location.hash = `learn/${addressOf({ ...at, step: at.step + 1, guess: -1 })}`)];
+  const isLast = lesson.number === lessons.length;
+  return [isLast ? "All lessons" : "Next lesson", () => leave(isLast ? "all" : lesson.number + 1)];
 }
 
 /** The commands of a step and their output, including all tries of a command that waits. @param {StepRun} [run] */

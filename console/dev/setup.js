@@ -21,10 +21,13 @@ export function needed() {
   return changes.length ? { changes, error } : undefined;
 }
 
-/** @param {ReturnType<typeof needed>} need */
-export function offer({ running, changes, error }) {
+/** @param {ReturnType<typeof needed>} need @param {() => void} leaveRun because the change ends the running lesson */
+export function offer({ running, changes, error }, leaveRun) {
   const all = at => listed(changes.map(change => change[at]));
-  const start = () => (NODES.includes(`n${now.own}`) ? order : orderAndMove)({ do: "setup" });
+  const start = () => {
+    leaveRun();
+    (NODES.includes(`n${now.own}`) ? order : orderAndMove)({ do: "setup" });
+  };
   return el("section", { class: "panel slide" },
     el("p", {}, "The lessons need the nodes n1, n2 and n3, and three copies of each key."),
     el("p", { role: "status" }, running ? "The cluster is being changed. This takes a few seconds." : `This cluster ${all(0)}. The change keeps your data.`),

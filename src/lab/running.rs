@@ -235,9 +235,8 @@ impl RunningCluster {
             | ControlRequest::TakeDrop { .. }
             | ControlRequest::StepResult => return Ok(()),
 
-            ControlRequest::Step { lesson, step } => {
-                self.steps.start(*lesson, *step, &self.tasks)?
-            }
+            ControlRequest::Step(step) => self.steps.start(step, &self.tasks)?,
+            ControlRequest::EndLesson { run } => return self.steps.end_run(*run),
             ControlRequest::Setup => self.steps.start_setup(&self.tasks)?,
 
             // `DevCluster` prints its own messages when a process starts or exits.
@@ -394,6 +393,7 @@ impl RunningCluster {
             faults: self.faults.clone(),
             pending_response_drops: self.pending_response_drops.clone(),
             load_report: self.load.as_ref().map(CounterWorkload::report),
+            lesson_run: self.steps.run_id,
             step: self.steps.progress(),
             setup: self.steps.setup_progress(),
         }

@@ -288,7 +288,8 @@ fn console_runs_a_custom_lesson_and_checks_a_challenge_after_a_partition() {
     let cluster = Cluster::start(&[&THREE_NODES[..], &own].concat());
 
     let run = |lesson: u8, step: u8| {
-        let request = json!({"do": "step", "lesson": lesson, "step": step});
+        let run = &post(cluster.port, "", r#"{"do":"ls"}"#).1["lesson_run"];
+        let request = json!({"do": "step", "lesson": lesson, "step": step, "run": run});
         assert_eq!(post(cluster.port, "", &request.to_string()).0, 200);
         eventually_ok("the step ends", || {
             let (_, report) = post(cluster.port, "", r#"{"do":"step-result"}"#);
@@ -300,7 +301,8 @@ fn console_runs_a_custom_lesson_and_checks_a_challenge_after_a_partition() {
         run(21, 0)["result"]["commands"][0]["earlier"],
         json!([{"output": "0", "tries": 2}])
     );
-    assert!(run(20, 1)["error"].is_string(), "the challenge has not begun");
+    let (status, _) = post(cluster.port, "", r#"{"do":"step","lesson":20,"step":1}"#);
+    assert_eq!(status, 400, "the challenge has not begun");
     assert!(run(20, 0)["since_ms"].is_u64());
 
     for wrong in ["1,2 2,3", "1,9 3", "1,2,3"] {
@@ -317,6 +319,35 @@ fn console_runs_a_custom_lesson_and_checks_a_challenge_after_a_partition() {
     cluster.run_ok("dev heal");
     run(20, 0);
     assert_eq!(run(20, 1)["result"]["passed"], false, "an earlier attempt does not count");
+}
+
+#[test]
+fn new_run_cancels_the_running_step_and_refuses_steps_of_the_old_run() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, "# Mine\n\n    $ true\n\nNext.\n\n    $ echo no\n    ~ never\n").unwrap();
+    let own = ["--lesson", file.path().to_str().unwrap()];
+    let cluster = Cluster::start(&[&THREE_NODES[..], &own].concat());
+    let ask = |request: Value| post(cluster.port, "", &request.to_string());
+    let begin = || {
+        let (status, state) = ask(json!({"do": "step", "lesson": 21, "step": 0}));
+        assert_eq!(status, 200, "{state}");
+        eventually_ok("the first step passes", || {
+            let (_, report) = ask(json!({"do": "step-result"}));
+            (report["result"]["passed"] == true).then_some(()).ok_or(report.to_string())
+        });
+        state["step"]["run"].clone()
+    };
+    let second_step = |run| ask(json!({"do": "step", "lesson": 21, "step": 1, "run": run})).0;
+
+    let old = begin();
+    assert_eq!(second_step(&old), 200);
+    assert_eq!(second_step(&old), 400, "the step is already running");
+
+    let new = begin();
+    assert_eq!(second_step(&old), 400);
+    assert_eq!(ask(json!({"do": "end-lesson", "run": old})).0, 400);
+    assert_eq!(second_step(&new), 200);
+    assert_eq!(ask(json!({"do": "step-result"})).1["earlier"][0]["result"]["passed"], true);
 }
 
 #[test]

@@ -56,6 +56,7 @@ async fn run(
     lesson: &Lesson,
     transcript: &mut String,
 ) -> Result<Option<FailedCheck>, CliError> {
+    runner.take_over().await;
     runner.begin_lesson().await?;
     for step in &lesson.steps {
         let commands = runner.renaming().step(step).commands;

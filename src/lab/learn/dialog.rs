@@ -170,6 +170,7 @@ impl<'a> Dialog<'a> {
 
     /// Begins a lesson, first offering to reconfigure the cluster if necessary.
     async fn begin(&mut self) -> Result<(), LessonExit> {
+        self.runner.take_over().await;
         let changes = self.runner.heal_and_plan_setup().await?;
         if !changes.is_empty() {
             if !self.progress.has_begun.get() {
@@ -192,6 +193,20 @@ impl<'a> Dialog<'a> {
         Ok(())
     }
 
+    /// Offers to restart the lesson if another one has taken over the cluster, because each would
+    /// undo the faults that the other needs.
+    async fn restart_if_replaced(&mut self) -> Result<(), LessonExit> {
+        if !self.runner.is_replaced().await {
+            return Ok(());
+        }
+
+        self.print_paragraph(
+            "This lesson has ended, because one was started in the console or another terminal.",
+        )?;
+        self.wait_for_enter("Press Enter to start this lesson again").await?;
+        Err(LessonExit::Restart)
+    }
+
     /// Runs the learner's commands until the timeline shows that the goal was reached.
     async fn run_challenge(
         &mut self,
@@ -210,6 +225,7 @@ impl<'a> Dialog<'a> {
                 continue;
             }
 
+            self.restart_if_replaced().await?;
             let is_check = line.is_empty() || line == "check" || is_yes(&line);
             if !is_check {
                 self.run_learner_command(&line).await?;
@@ -249,13 +265,16 @@ impl<'a> Dialog<'a> {
         let mut last_command_row = 0;
         for command in &shown_step.commands {
             last_command_row = self.page.rows;
+            self.restart_if_replaced().await?;
             while let Some(missing) = self.run_command(command).await? {
+                self.restart_if_replaced().await?;
                 let advice = self.runner.clock_advice(lesson).await;
                 let cause = advice.as_deref().unwrap_or(USUAL_FAILURE_CAUSES);
                 self.print_paragraph(&format!(
                     "The lesson expects `{missing}` here. {cause} Type `again` to restart the lesson."
                 ))?;
                 self.wait_for_enter("Press Enter to retry the command").await?;
+                self.restart_if_replaced().await?;
                 last_command_row = self.page.rows;
             }
         }

@@ -89,17 +89,20 @@ impl Learn {
         };
 
         let progress = LearnerProgress::default();
+        let mut runner = LessonRunner::new(&session.dir)?;
         let result = tokio::select! {
             biased;
             () = &mut stop => self.on_interrupt(),
-            result = Box::pin(self.run_on(&session, lessons, &learner_command, &progress)) => {
-                result
-            }
+            result = Box::pin(
+                self.run_on(&session, &mut runner, lessons, &learner_command, &progress)
+            ) => result,
         };
 
         let state = if session.owns_cluster() {
             "The cluster has stopped and its data has been deleted."
-        } else if progress.has_begun.get() && clean_up(&session).await {
+        } else if runner.is_replaced().await {
+            "The cluster was left as it is, because another lesson has been started on it."
+        } else if progress.has_begun.get() && clean_up(&session, &mut runner).await {
             "The cluster is healthy again and is still running."
         } else {
             "To clear any remaining faults, run: a3 dev heal"
@@ -154,11 +157,11 @@ impl Learn {
     async fn run_on(
         &self,
         session: &DevSession,
+        runner: &mut LessonRunner,
         lessons: &[ChosenLesson],
         learner_command: &LearnerCommand,
         progress: &LearnerProgress,
     ) -> Result<(), CliError> {
-        let runner = &mut LessonRunner::new(&session.dir)?;
         if self.check {
             return check::check(runner, lessons).await;
         }
@@ -221,9 +224,8 @@ fn shutdown_signal(learner_command: &LearnerCommand) -> Result<impl Future<Outpu
 
 /// Heals the faults that the lessons injected and removes the nodes that they added. Returns false
 /// if that fails or is interrupted by another signal.
-async fn clean_up(session: &DevSession) -> bool {
+async fn clean_up(session: &DevSession, runner: &mut LessonRunner) -> bool {
     let Ok(mut signals) = StopSignals::install() else { return false };
-    let Ok(mut runner) = LessonRunner::new(&session.dir) else { return false };
 
     // The user may have stopped the cluster in the meantime.
     if session.address().await.is_err() {

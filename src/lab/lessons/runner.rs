@@ -23,6 +23,8 @@ use crate::rest::cluster::{HealthBody, PlacementBody, RingBody};
 use crate::rest::states::HealthStatus;
 use crate::system::SystemClock;
 use crate::toolkit::CliError;
+use crate::toolkit::dev_control::request::ControlRequest;
+use crate::toolkit::dev_control::socket::request_state;
 use crate::toolkit::dev_control::state::DevNodeRow;
 use crate::toolkit::output::shell::shell_quote;
 
@@ -98,6 +100,8 @@ pub(crate) struct LessonRunner {
     dir: PathBuf,
     pub(crate) shell: LessonShell,
     node_names: Renaming,
+    /// The run that [`Self::take_over`] began.
+    run_id: Option<u64>,
     /// Whether a command in this lesson unexpectedly found the cluster unavailable. A failed write
     /// may have been applied anyway, so the data may not be what the lesson expects.
     pub(crate) was_unavailable: bool,
@@ -112,8 +116,23 @@ impl LessonRunner {
             dir: dir.to_owned(),
             shell: LessonShell::new(binary, dir),
             node_names: Renaming::default(),
+            run_id: None,
             was_unavailable: false,
         })
+    }
+
+    /// Tells `a3 dev` that a terminal begins a lesson, which ends the one that is running.
+    pub(crate) async fn take_over(&mut self) {
+        // If `a3 dev` does not respond, the lesson's first command reports that.
+        let reply = request_state(&self.dir, &ControlRequest::EndLesson { run: None }).await;
+        self.run_id = reply.ok().map(|state| state.lesson_run);
+    }
+
+    /// Whether a lesson has begun in the console or another terminal since [`Self::take_over`].
+    pub(crate) async fn is_replaced(&self) -> bool {
+        let Some(run_id) = self.run_id else { return false };
+        let reply = request_state(&self.dir, &ControlRequest::Ls).await;
+        reply.is_ok_and(|state| state.lesson_run != run_id)
     }
 
     /// Returns the real names of the nodes and addresses at this point of the lesson.

@@ -79,11 +79,13 @@ pub(crate) enum ControlRequest {
     Lessons,
     /// Returns the glossary.
     Words,
-    /// Starts a lesson step. Lessons are numbered from 1, and steps from 0.
-    Step { lesson: usize, step: usize },
+    /// Starts a lesson step.
+    Step(StepRequest),
+    /// Ends this run of a lesson, or whichever is current, and cancels its step.
+    EndLesson { run: Option<u64> },
     /// Starts preparing the cluster for the lessons.
     Setup,
-    /// Returns the most recently started step and its results so far.
+    /// Returns the steps of the console's current run, and their results so far.
     StepResult,
     /// Returns the timeline of a percent-encoded key, and optionally its SVG diagram.
     Timeline {
@@ -98,6 +100,18 @@ pub(crate) enum ControlRequest {
     Keys,
     /// Sends a client request in the background, and returns null.
     Send(ConsoleRequest),
+}
+
+/// A lesson step to run. Lessons are numbered from 1, and steps from 0.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct StepRequest {
+    pub(crate) lesson: usize,
+    pub(crate) step: usize,
+    /// The run that the step continues. The first step needs none, because it begins a new one.
+    pub(crate) run: Option<u64>,
+    /// The option that the learner chose, if the step has a question.
+    pub(crate) guess: Option<usize>,
 }
 
 /// A client request that `a3 dev` sends to a node on behalf of the console.
@@ -159,9 +173,10 @@ impl ControlRequest {
         match self {
             Self::Ls | Self::Lessons | Self::Words | Self::StepResult => String::new(),
             Self::Timeline { .. } | Self::Keys | Self::Send(_) => String::new(),
-            Self::Step { lesson, step } => {
+            Self::Step(StepRequest { lesson, step, .. }) => {
                 format!("running step {} of lesson {lesson}", step.saturating_add(1))
             }
+            Self::EndLesson { .. } => "the lesson has ended".into(),
             Self::Setup => "preparing the cluster for the lessons".into(),
             Self::Add { .. } => "a node was added".into(),
             Self::Start { node } => format!("n{node} is running"),

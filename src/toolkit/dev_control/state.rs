@@ -30,7 +30,10 @@ pub(crate) struct DevState {
     /// `None` until the workload is first started.
     #[serde(rename = "load")]
     pub(crate) load_report: Option<LoadReport>,
-    /// `None` until the console runs a lesson step.
+    /// Identifies the current run of a lesson. It changes whenever a run begins or ends.
+    #[serde(default)]
+    pub(crate) lesson_run: u64,
+    /// `None` unless the current run belongs to the console.
     pub(crate) step: Option<StepProgress>,
     /// `None` until the console asks to prepare the cluster for the lessons.
     pub(crate) setup: Option<SetupProgress>,
@@ -46,10 +49,12 @@ pub(crate) struct SetupProgress {
 /// The lesson step that the console started most recently.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct StepProgress {
-    /// Incremented each time a step starts.
     pub(crate) run: u64,
     pub(crate) lesson: usize,
     pub(crate) step: usize,
+    /// Incremented each time a step of this run starts.
+    #[serde(default)]
+    pub(crate) attempt: u64,
     pub(crate) running: bool,
 }
 
