@@ -72,6 +72,7 @@ async fn commands_need_the_ca_or_a_token_and_its_certificate() {
     let with_token = [("A3_TOKEN", token.as_str()), ("SSL_CERT_FILE", trusted.as_str())];
     assert_eq!(a3(&["get", "name", "--host", &https], &with_token).stdout, b"anas");
     let refused = a3(&["put", "name", "x", "--host", &https], &with_token);
+    assert!(text(&refused.stderr).contains("may not write this key"), "{refused:?}");
     assert!(text(&refused.stderr).contains("may read keys that begin with"), "{refused:?}");
 
     let distrusting = [("A3_TOKEN", token.as_str()), ("SSL_CERT_FILE", distrusted.as_str())];

@@ -40,7 +40,10 @@ impl TokenHolder {
         let grants = &token.grants;
         let key = key.as_bytes();
         let is_granted = if writes { grants.may_write(key) } else { grants.may_read(key) };
-        if is_granted { Ok(()) } else { Err(not_allowed_problem(token)) }
+        if is_granted {
+            return Ok(());
+        }
+        Err(not_allowed_problem(token, if writes { "write this key" } else { "read this key" }))
     }
 }
 
@@ -51,8 +54,9 @@ pub(in crate::http) struct ConnectionAddresses {
     pub(in crate::http) client: IpAddr,
 }
 
-/// Returns a 403 problem that lists what the token is allowed to do.
-pub(in crate::http) fn not_allowed_problem(token: &AccessToken) -> Problem {
+/// Returns a 403 problem that names the `action` that the token may not perform, such as "write
+/// this key", and lists what it is allowed to do.
+pub(in crate::http) fn not_allowed_problem(token: &AccessToken, action: &str) -> Problem {
     let Grants { read, write, metrics, .. } = &token.grants;
 
     let mut permissions = Vec::new();
@@ -67,8 +71,9 @@ pub(in crate::http) fn not_allowed_problem(token: &AccessToken) -> Problem {
     }
 
     let name = &token.name;
+    let permissions = permissions.join(", and ");
     Problem::new(
         Code::NotAllowed,
-        format!("the access token {name} may {}", permissions.join(", and ")),
+        format!("the access token {name} may not {action}; it may {permissions}"),
     )
 }

@@ -62,8 +62,9 @@ enum Permission<'a> {
     /// Any token except a metrics-only one. The handler checks access to individual keys.
     AnyToken,
     Metrics,
-    /// Reading all keys with this prefix.
     Read(Cow<'a, [u8]>),
+    /// Reading all keys with this prefix.
+    ReadPrefix(Cow<'a, [u8]>),
     Write(Cow<'a, [u8]>),
     Admin,
 }
@@ -95,11 +96,11 @@ impl<'a> Permission<'a> {
             }
             "/metrics" => Self::Metrics,
             "/kv" | "/watch" | "/export" | "/traces" => {
-                Self::Read(prefix_from_query(query).unwrap_or_default().to_vec().into())
+                Self::ReadPrefix(prefix_from_query(query).unwrap_or_default().to_vec().into())
             }
             // With query parameters, the response may reveal any key, so require access to all
             // keys.
-            "/cluster/convergence" if query.is_some() => Self::Read(Cow::default()),
+            "/cluster/convergence" if query.is_some() => Self::ReadPrefix(Cow::default()),
             "/hints" | "/tombstones" | "/cluster" => Self::AnyToken,
             _ if ["/cluster/", "/operations", "/traces/"].into_iter().any(is_under) => {
                 Self::AnyToken
@@ -113,9 +114,24 @@ impl<'a> Permission<'a> {
             Self::Public => true,
             Self::AnyToken => grants.may_see_cluster(),
             Self::Metrics => grants.metrics || grants.admin,
-            Self::Read(prefix) => grants.may_read(prefix),
+            Self::Read(prefix) | Self::ReadPrefix(prefix) => grants.may_read(prefix),
             Self::Write(prefix) => grants.may_write(prefix),
             Self::Admin => grants.admin,
+        }
+    }
+
+    /// What a token without this permission may not do.
+    fn action(&self) -> &'static str {
+        match self {
+            Self::Public | Self::AnyToken => {
+                "make this request, which requires the read, write or admin permission"
+            }
+            Self::Metrics => "read the metrics",
+            Self::Read(_) => "read this key",
+            Self::ReadPrefix(prefix) if prefix.is_empty() => "read all keys",
+            Self::ReadPrefix(_) => "read all keys with this prefix",
+            Self::Write(_) => "write this key",
+            Self::Admin => "make this request, which requires the admin permission",
         }
     }
 }
@@ -209,7 +225,7 @@ impl AccessCheck {
         let holder = holder.insert(TokenHolder(token));
         self.node.access().check(&holder.0).map_err(|reason| holder.rejection_problem(reason))?;
         if !permission.is_granted(&holder.0.grants) {
-            return Err(not_allowed_problem(&holder.0));
+            return Err(not_allowed_problem(&holder.0, permission.action()));
         }
 
         request.extensions_mut().insert(holder.clone());
@@ -363,8 +379,8 @@ mod tests {
 
         for path in ["/kv", "/watch", "/export"] {
             let with_prefix = format!("{path}?x=1&prefix=orders%2F&cursor=abc");
-            assert_eq!(permission("GET", &with_prefix), Permission::Read(orders()));
-            assert_eq!(permission("GET", path), Permission::Read(Cow::default()));
+            assert_eq!(permission("GET", &with_prefix), Permission::ReadPrefix(orders()));
+            assert_eq!(permission("GET", path), Permission::ReadPrefix(Cow::default()));
             let doubled = format!("{path}?prefix=orders%2F&prefix=");
             assert_ne!(permission("GET", &doubled), Permission::Public);
         }
