@@ -8,18 +8,14 @@ import datetime
 import json
 import re
 import time
-from collections.abc import Callable
-from typing import Any, TypeAlias
+from typing import Any
 
 import nginx
 import pytest
 from browser import Browser, browsing, check_accessible, screenshot
 from cluster import Cluster, Node, check, note, say, wait_until
+from console_page import Locator, Page, answer, delete, edit, find, get, go, opened, press, put, row, shown_value
 from load import Load
-
-# Playwright types.
-Page: TypeAlias = Any
-Locator: TypeAlias = Any
 
 VIEWS = ("cluster", "keys", "healing", "events")
 # The number of seconds within which the console must show a dead node.
@@ -32,18 +28,6 @@ HOSTILE = "<script>window.hurt = 1</script><img src=x onerror='window.hurt = 2'>
 REACHABLE = "a[href], button:not(:disabled), input, select, textarea, [tabindex='0']"
 
 
-def opened(browser: Browser, node: Node, view: str = "cluster", **options: Any) -> Page:
-    page = browser.page(**options)
-    page.goto(f"{node.url}/#{view}")
-    page.locator("#connection", has_text="live").wait_for()
-    return page
-
-
-def go(page: Page, view: str) -> None:
-    page.locator(f"#tab-{view}").click()
-    page.locator(f"#view-{view}").wait_for()
-
-
 def card(page: Page, node: Node) -> Locator:
     return page.locator(f"article[aria-label='Node {node.name}']")
 
@@ -53,61 +37,6 @@ def state_of(page: Page, node: Node) -> str | None:
 
 
 # --- keys ------------------------------------------------------------------------------------------------------------
-
-
-def answer(page: Page, action: Callable[[], None]) -> str:
-    """Performs an action, waits for a new result to appear, and returns its text."""
-    page.evaluate("document.querySelector('#result > *')?.setAttribute('data-old', '')")
-    action()
-    page.locator("#result > .result:not([data-old])").wait_for()
-    return page.locator("#result").inner_text()
-
-
-def press(page: Page, name: str) -> str:
-    """Clicks a button in the record or the form, and returns the text of the result."""
-    return answer(page, page.locator("#result, #form").get_by_role("button", name=name, exact=True).click)
-
-
-def find(page: Page, beginning: str) -> None:
-    """Types a key prefix and waits for the listing."""
-    with page.expect_response(lambda response: "/kv?" in response.url):
-        page.locator("#find").fill(beginning)
-
-
-def get(page: Page, key: str) -> str:
-    find(page, key)
-    return answer(page, page.get_by_role("button", name="Open", exact=True).click)
-
-
-def row(page: Page, name: str) -> Locator:
-    """The row of a key or folder in the list."""
-    return page.locator("#view-keys tr").filter(has=page.get_by_role("button", name=name, exact=True))
-
-
-def put(page: Page, key: str, value: str, condition: str = "", ttl: str = "", kind: str = "text/plain; charset=utf-8") -> str:
-    """Stores a value using the "New key" form."""
-    page.get_by_role("button", name="New key").click()
-    page.locator("#key").fill(key)
-    page.locator("#value").fill(value)
-    page.locator("#type").fill(kind)
-    page.locator("#ttl").fill(ttl)
-    page.locator("#condition").select_option(condition)
-    return press(page, "Store")
-
-
-def edit(page: Page, value: str) -> None:
-    page.get_by_role("button", name="Edit", exact=True).click()
-    page.locator("#value").fill(value)
-
-
-def delete(page: Page) -> str:
-    page.locator("#result").get_by_role("button", name="Delete", exact=True).click()
-    return press(page, "Press again to delete")
-
-
-def shown_value(page: Page, view: str) -> str:
-    page.get_by_role("group", name="View of the value").get_by_role("button", name=view).click()
-    return page.locator("pre.value").text_content()
 
 
 def keys(page: Page, cluster: Cluster) -> None:
