@@ -5,7 +5,7 @@
  * @typedef {import("./names.js").Name} Name
  */
 import { member } from "./names.js";
-import { authorization } from "./session.js";
+import * as session from "./session.js";
 
 /** Request timeouts, in milliseconds. The long one is for comparing all keys. */
 const TIMEOUT_MS = 15_000;
@@ -17,29 +17,48 @@ const LONG_TIMEOUT_MS = 300_000;
  * @param {RequestInit & { timeout?: number }} [more]
  * @returns {Promise<Answer>}
  */
-export async function ask(method, path, { headers = {}, timeout = TIMEOUT_MS, ...more } = {}) {
+export async function ask(method, path, more) {
+  const answer = await request(method, path, more);
+  if (answer.problem?.code === "needs-token") session.refuse(answer.problem.detail);
+  // While the page is being replaced, no view may go on with what its token has loaded.
+  return session.hasEnded ? new Promise(() => {}) : answer;
+}
+
+/** @returns {Promise<Answer>} */
+async function request(method, path, { headers = {}, timeout = TIMEOUT_MS, ...more } = {}) {
   try {
     const signal = AbortSignal.timeout(timeout);
-    const response = await fetch(`.${path}`, { method, headers: { ...authorization(), ...headers }, ...more, signal, cache: "no-store", credentials: "omit" });
-    const json = await response.json().catch(() => null);
-    const answer = { ok: response.ok, status: response.status, headers: response.headers, body: json };
-    return response.ok ? answer : { ...answer, problem: json?.title ? json : unexplained(response.status) };
+    const response = await fetch(`.${path}`, { method, headers: { ...session.authorization(), ...headers }, ...more, signal, cache: "no-store", credentials: "omit" });
+    const answer = { ok: response.ok, status: response.status, headers: response.headers, body: parse(await response.text()) };
+    if (answer.ok && answer.body !== undefined) return answer;
+    return { ...answer, ok: false, problem: answer.body?.title ? answer.body : unexplained(response.status, method) };
   } catch (error) {
     return { ok: false, status: 0, headers: new Headers(), body: null, problem: unanswered(error, method) };
   }
 }
 
+/** The document in a body: null if the body is empty, and undefined if it is not JSON. @param {string} text */
+function parse(text) {
+  try {
+    return text ? JSON.parse(text) : null;
+  } catch {
+    return undefined;
+  }
+}
+
+/** The outcome of a request to which the node's response is missing. */
+const outcomeOf = method => (method === "GET" ? undefined : "unknown");
+
 /** @returns {Problem} */
-function unexplained(status) {
-  return { title: "Unexpected response", detail: `A proxy returned status ${status}.`, code: "unexplained", status };
+function unexplained(status, method) {
+  return { title: "Unexpected response", detail: `A proxy returned status ${status}.`, code: "unexplained", status, outcome: outcomeOf(method) };
 }
 
 /** @returns {Problem} */
 function unanswered(error, method) {
   const late = error?.name === "TimeoutError";
-  const outcome = method === "GET" ? undefined : "unknown";
   const title = late ? "The node did not respond in time" : "The node cannot be reached";
-  return { title, detail: "Try again, or open the console of another node.", code: late ? "late" : "unreachable", status: 0, outcome };
+  return { title, detail: "Try again, or open the console of another node.", code: late ? "late" : "unreachable", status: 0, outcome: outcomeOf(method) };
 }
 
 /** The given parameters as a query. Their values are percent-encoded already. */
@@ -74,20 +93,43 @@ export async function record(name, consistency) {
   return answer.ok ? { ...answer, body: { ...answer.body, partial: true } } : answer;
 }
 
+/** The last conditional write, while its outcome is unknown. @type {{ json: string, key: string } | undefined} */
+let unsettled;
+
 /**
  * Writes a key. All members but `name` are those of an operation of a batch. Empty ones are omitted.
  * @param {"put" | "delete"} op
  * @param {{ name: Name, value?: string, content_type?: string, ttl?: string, consistency?: string,
  *   if_match?: string, if_none_match?: string }} what
  */
-export function write(op, { name, value, ...more }) {
+export function write(op, { name, value, consistency, ...more }) {
   const given = Object.entries(more).filter(([, text]) => text);
-  return operate({ op, ...member(name), value, ...Object.fromEntries(given) });
+  const operation = { op, ...member(name), value, ...Object.fromEntries(given) };
+  if (more.if_match || more.if_none_match) return writeOnce(operation);
+  return operate({ ...operation, consistency: consistency || undefined });
+}
+
+/**
+ * Sends a conditional write, which is always linearizable. If its response is lost, the browser or
+ * the user sends it again. Without an idempotency key, that retry would fail on the write's own value.
+ */
+async function writeOnce(operation) {
+  const json = JSON.stringify(operation);
+  const isRetry = unsettled?.json === json;
+  // `randomUUID` is missing on pages that are served over plain HTTP.
+  const key = isRetry ? unsettled.key : crypto.getRandomValues(new Uint32Array(4)).join("-");
+  const answer = await operate({ ...operation, idempotency_key: key });
+
+  // A retry that fails says nothing about the earlier attempt, unless it has checked the condition.
+  if (isRetry && !answer.ok && answer.status !== 412) answer.problem.outcome = "unknown";
+  unsettled = answer.problem?.outcome === "unknown" ? { json, key } : undefined;
+  return answer;
 }
 
 /**
  * A page of the keys that begin with `prefix`. With `delimiter`, it has the folders among them.
- * @param {{ prefix: Name, delimiter?: Name, cursor?: string, limit?: number, partial?: boolean }} which
+ * @param {{ prefix: Name, delimiter?: Name, cursor?: string, limit?: number, partial?: boolean,
+ *   consistency?: string }} which
  */
 export const list = which => ask("GET", `/kv${query(which)}`);
 

@@ -1,10 +1,11 @@
 /**
  * The frame of the page: tabs, header and notice. It passes each snapshot to the visible view.
  */
-import { el, field, replace, text } from "./dom.js";
+import { el, replace, text } from "./dom.js";
 import { say } from "./format.js";
 import { listen } from "./live.js";
-import { keep } from "./session.js";
+import * as drafts from "./drafts.js";
+import * as signin from "./signin.js";
 import * as cluster from "./cluster.js";
 import * as keys from "./keys.js";
 import * as healing from "./healing.js";
@@ -12,7 +13,8 @@ import * as events from "./events.js";
 
 /**
  * The views. `build` fills a view's panel once. `show` runs when the view is selected, with the
- * rest of the address. `update` gets each snapshot while the view is visible.
+ * rest of the address. `update` gets each snapshot while the view is visible. `isDenied` marks a
+ * view that the token may not use.
  */
 let views = {};
 const byId = id => document.getElementById(id);
@@ -24,14 +26,13 @@ let connection = "connecting";
 /** Why the node has refused the stream. @type {string | undefined} */
 let refusal;
 let shown = "";
-/** Connects again at once. */
-let reconnect = () => {};
 let dev;
 
 /** The view that the address names, and the rest of the address. */
 function addressed() {
   const [name, ...rest] = location.hash.slice(1).split("/");
-  return { name: Object.hasOwn(views, name) ? name : Object.keys(views)[0], rest: rest.join("/") };
+  const first = Object.keys(views).find(view => !views[view].isDenied);
+  return { name: Object.hasOwn(views, name) ? name : first, rest: rest.join("/") };
 }
 
 function show() {
@@ -86,25 +87,13 @@ function header() {
 /** Shows a problem that affects all views, and what to do. */
 function notice() {
   const box = byId("notice");
-  const said = connection === "locked" ? locked() : connection === "lost" ? lost() : snapshot && !snapshot.ready ? unready(snapshot) : null;
+  const said = connection === "locked" ? signin.notice() : connection === "lost" ? lost() : snapshot && !snapshot.ready ? unready(snapshot) : null;
   box.hidden = !said;
   if (said && box.dataset.said !== said.key) replace(box, ...said.parts);
   box.dataset.said = said?.key ?? "";
   document.body.classList.toggle("stale", connection === "lost");
-}
-
-function locked() {
-  const input = el("input", { id: "token", type: "password", autocomplete: "off", required: true });
-  const form = el("form", { onsubmit: event => {
-    event.preventDefault();
-    keep(input.value);
-    reconnect();
-    // The view may show what the node returned without this token.
-    show();
-  } }, field("Access token", input, "This tab keeps it until you close it."), el("button", { class: "primary" }, "Unlock"));
-  const command = el("code", {}, "a3 token create console --admin --ttl 1d");
-  const title = refusal ? `The node refused the token: ${refusal}.` : "This node requires an access token.";
-  return { key: title, parts: [el("strong", {}, title), " To create one, run this command with CLUSTER_CA set: ", command, form] };
+  document.body.classList.toggle("locked", connection === "locked");
+  signin.draw();
 }
 
 function lost() {
@@ -143,9 +132,10 @@ function start() {
   for (const type of ["click", "keydown"]) addEventListener(type, pressOnce, { capture: true });
   mount({ cluster, keys, healing, events });
   addEventListener("hashchange", show);
-  reconnect = listen({
+  listen({
     snapshot: told => {
       snapshot = told;
+      drafts.arrive(told);
       if (told.dev) dev ??= import("./dev/views.js").then(module => module.install(told, mount));
       header();
       notice();

@@ -79,6 +79,31 @@ export function follow(parent, items, key, create, update) {
 }
 
 /**
+ * Keeps the keyboard's place inside `root`. When the focused control is removed, hidden or disabled,
+ * the focus goes to the closest element around it that has a `tabindex`, and not to the body.
+ * @param {Element} root
+ */
+export function holdFocus(root) {
+  /** The focused element, and those around it. @type {HTMLElement[]} */
+  let places = [];
+  const isUsable = node => !node.disabled && node.getClientRects().length > 0;
+
+  root.addEventListener("focusin", event => {
+    places = event.composedPath().filter(node => node === event.target || node.hasAttribute?.("tabindex"));
+  });
+  new MutationObserver(() => {
+    const [focused] = places;
+    if (!focused) return;
+    const hasLeft = document.activeElement !== focused;
+    if (isUsable(focused) || (hasLeft && document.activeElement !== document.body)) {
+      if (hasLeft) places = [];
+      return;
+    }
+    places.find(isUsable)?.focus({ preventScroll: true });
+  }).observe(root, { subtree: true, childList: true, attributeFilter: ["hidden", "disabled"] });
+}
+
+/**
  * A button that submits no form.
  * @param {string} label @param {(event: Event) => void} onclick @param {Props} [props]
  */

@@ -7,7 +7,7 @@ import { attribute, button, el, empty, field, follow, panel, row, table } from "
 import { bytes, duration, state } from "./format.js";
 import { SLASH, folderOf, nameOf, shown } from "./names.js";
 import * as removal from "./removal.js";
-import { readable } from "./session.js";
+import * as session from "./session.js";
 
 /** @typedef {import("./names.js").Name} Name */
 
@@ -21,13 +21,16 @@ let prefix = "";
 /** @type {Name | undefined} */
 let selected;
 
-/** @param {{ open: (name: Name) => void, create: (folder: Name) => void }} actions */
-export function build({ open, create }) {
-  parts.open = open;
+/**
+ * @param {{ open: (name: Name) => void, create: (folder: Name) => void, level: () => string, moved: () => void }} view
+ *   `level` returns the selected consistency level, and `moved` runs when a prefix is listed
+ */
+export function build({ open, create, level, moved }) {
+  Object.assign(parts, { open, level, moved });
   parts.find = el("input", { id: "find", class: "mono", type: "search", placeholder: "all keys", maxlength: 1024, autocomplete: "off", autocapitalize: "off", spellcheck: "false", oninput: typed });
   parts.up = button("Up", () => enter(folderOf(prefix)), { "aria-label": "One folder up" });
   const { whole, body } = table("Folders and keys", ["Name", "#Size", "Type", "Expires in"]);
-  Object.assign(parts, { whole, body, notes: el("div", { role: "status" }), question: el("div", {}) });
+  Object.assign(parts, { whole, body, notes: el("div", { role: "status" }), question: el("div", { tabindex: -1 }) });
   parts.more = button("More", () => load(1, parts.pages));
   parts.remove = button("Delete all of these", () => removal.ask(parts.question, prefix, () => list()), { class: "danger" });
   const search = el("form", { class: "row", role: "search", onsubmit: event => {
@@ -38,8 +41,17 @@ export function build({ open, create }) {
     button("New key", () => create(folder()), { class: "primary" }));
 }
 
+/** The prefix of the list. */
+export const listed = () => prefix;
+
+/** @param {Name} name */
+function setPrefix(name) {
+  if (name !== prefix) removal.dismiss(parts.question);
+  prefix = name;
+}
+
 function typed() {
-  prefix = nameOf(parts.find.value);
+  setPrefix(nameOf(parts.find.value));
   clearTimeout(parts.typing);
   parts.typing = setTimeout(list, TYPING_MS);
 }
@@ -51,12 +63,12 @@ async function submitted() {
   if (!name || name !== prefix) return;
   const [page] = parts.pages ?? [], isKey = page?.items.some(item => nameOf(item.key, item.key_base64) === name);
   if (!page || isKey || page.unreachable_slots?.length) parts.open(name);
-  else parts.body.querySelector("button").focus();
+  else parts.body.querySelector("button")?.focus();
 }
 
 /** Lists the keys that begin with a name, which may be that of a folder. @param {Name} name */
 export function enter(name) {
-  prefix = name;
+  setPrefix(name);
   parts.find.value = shown(name);
   return list();
 }
@@ -71,6 +83,7 @@ export function select(name) {
 /** Shows the first page. */
 export function list() {
   clearTimeout(parts.typing);
+  parts.moved();
   return load(1);
 }
 
@@ -81,9 +94,12 @@ export const refresh = () => parts.isLoading || load(parts.pages?.length || 1);
 async function load(count, kept = []) {
   const mine = (parts.asked = Symbol()), pages = [...kept], wanted = prefix;
   let answer, cursor = pages.at(-1)?.next;
+  // A listing has no level above a quorum.
+  const consistency = parts.level() === "one" ? "one" : undefined;
   parts.isLoading = true;
+  await session.known;
   do {
-    answer = permitted() ?? await api.list({ prefix, delimiter: SLASH, limit: PAGE, partial: true, cursor });
+    answer = permitted() ?? await api.list({ prefix, delimiter: SLASH, limit: PAGE, partial: true, cursor, consistency });
     if (parts.asked !== mine || prefix !== wanted) return;
     cursor = answer.body?.next;
     // A page without keys is not the end: the node examines a limited number of keys for each.
@@ -98,14 +114,14 @@ async function load(count, kept = []) {
   }
   parts.up.disabled = parts.remove.disabled = !prefix;
   parts.whole.hidden = !parts.body.childElementCount;
-  follow(parts.notes, notes(answer).filter(Boolean), note => note.textContent, note => note);
+  follow(parts.notes, notes(answer, consistency).filter(Boolean), note => note.textContent, note => note);
 }
 
 /** A page with the prefixes of the token below this folder, if the token may not list the folder itself. */
 function permitted() {
-  const all = readable() ?? [], below = all.filter(text => nameOf(text).startsWith(prefix));
-  if (!below.length || all.some(text => prefix.startsWith(nameOf(text)))) return undefined;
-  return { ok: true, body: { items: [], common_prefixes: below.map(text => ({ prefix: text })) } };
+  const below = session.readable().filter(name => name.startsWith(prefix));
+  if (!below.length || session.mayRead(prefix)) return undefined;
+  return { ok: true, body: { items: [], common_prefixes: below.map(name => ({ prefix: shown(name) })) } };
 }
 
 /** Folders are above the keys, whatever page they are on. A row keeps its button, which may have the focus. */
@@ -134,12 +150,14 @@ function keyRow(name, { bytes: size, content_type: type, expires_at_ms: expires,
   return row(open, bytes(size), el("span", { title: type }, type.split(";")[0]), left);
 }
 
-function notes({ ok, body, problem }) {
+function notes({ ok, body, problem }, consistency) {
   if (!ok) return [empty(problem.title, problem.detail)];
   const missing = body.unreachable_slots?.length ?? 0;
   const none = !parts.body.childElementCount && !missing;
+  const advice = consistency ? "" : " The consistency level “one” needs only one replica of each.";
   return [
-    missing > 0 && el("p", { class: "hint" }, `Keys are missing here: too few replicas of ${missing} of 256 slots can be reached. You can still open a key by its name.`),
+    missing > 0 && el("p", { class: "hint" }, `Keys are missing here: too few replicas of ${missing} of 256 slots can be reached.${advice} You can still open a key by its name.`),
+    consistency && el("p", { class: "quiet" }, "At the level “one”, this list may be stale."),
     none && (prefix ? empty("No keys have this prefix") : empty("There are no keys yet", "Store the first one with “New key”.")),
   ];
 }

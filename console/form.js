@@ -2,13 +2,19 @@
  * The form for a new key, and for a new value of a key. What was typed stays as a draft until it is
  * stored or canceled.
  */
-import { button, choice, el, field, replace, text } from "./dom.js";
+import { attribute, button, choice, el, field, replace, text } from "./dom.js";
 import { moment } from "./format.js";
 import { nameOf, shown } from "./names.js";
+import { mayRead } from "./session.js";
 import { lineEnd } from "./value.js";
 
-/** @typedef {import("./names.js").Name} Name */
+/**
+ * @typedef {import("./names.js").Name} Name
+ * @typedef {{ drafts: [Name, object][], open?: Name }} Bundle drafts for another page, and the one in the form
+ */
 
+/** The name of the draft of a new key. */
+export const NEW_KEY = "";
 const TEXT = "text/plain; charset=utf-8";
 const TYPES = [TEXT, "application/json", "application/octet-stream"];
 const CONDITIONS = [["absent", "only if there is no value"], ["", "always"], ["present", "only if there is a value"], ["version", "only if the version is …"]];
@@ -17,8 +23,8 @@ const FIELDS = ["key", "value", "type", "ttl", "condition", "version"];
 const parts = {};
 /** The record that is edited. @type {{ name: Name, lineEnd: string, expires_at_ms?: number } | null} */
 let edited = null;
-/** The drafts that are not in the form, by the name of their record. A new key has the empty name. */
-export const drafts = new Map();
+/** The drafts that are not in the form, by the name of their record. */
+const drafts = new Map();
 /** Milliseconds by which the node's clock is ahead of the browser's. */
 let ahead = 0;
 
@@ -31,8 +37,8 @@ export function build(store, cancel, chosen) {
   parts.chosen = chosen;
   parts.drafts = el("p", { id: "drafts", class: "hint" });
   parts.title = el("h3", {});
-  parts.key = el("input", { id: "key", class: "mono", autocomplete: "off", autocapitalize: "off", spellcheck: "false", maxlength: 1024, required: true });
-  parts.value = el("textarea", { id: "value", class: "mono", rows: 8, spellcheck: "false" });
+  parts.key = el("input", { id: "key", class: "mono", autocomplete: "off", autocapitalize: "off", spellcheck: "false", required: true });
+  parts.value = el("textarea", { id: "value", class: "mono", rows: 8, autocomplete: "off", spellcheck: "false" });
   parts.type = el("input", { id: "type", list: "types", autocomplete: "off" });
   parts.ttl = el("input", { id: "ttl", autocomplete: "off" });
   parts.expiry = el("small", { id: "expiry" });
@@ -40,6 +46,7 @@ export function build(store, cancel, chosen) {
   parts.condition = choice(CONDITIONS, { id: "condition", onchange: conditionChanged });
   parts.version = el("input", { id: "version", class: "mono", autocomplete: "off", spellcheck: "false", pattern: ".*\\S.*" });
   parts.versionField = field("Version", parts.version);
+  parts.store = el("button", { class: "primary" }, "Store");
   parts.form = el("form", { id: "form", hidden: true, oninput: () => (parts.isChanged = true), onsubmit: event => {
     event.preventDefault();
     store(what());
@@ -49,8 +56,8 @@ export function build(store, cancel, chosen) {
     field("Value", parts.value),
     el("datalist", { id: "types" }, ...TYPES.map(value => el("option", { value }))),
     el("div", { class: "pair" }, field("Content type", parts.type), el("div", {}, field("Expires in", parts.ttl), parts.expiry)),
-    field("Store", parts.condition), parts.versionField,
-    el("div", { class: "row" }, el("button", { class: "primary" }, "Store"), button("Cancel", () => {
+    field("Store", parts.condition, "A write with a condition is always linearizable."), parts.versionField,
+    el("div", { class: "row" }, parts.store, button("Cancel", () => {
       discard();
       cancel();
     })));
@@ -59,12 +66,41 @@ export function build(store, cancel, chosen) {
 }
 
 /** Makes the browser ask before it leaves a draft behind. */
-export const guard = event => (parts.isChanged || drafts.size) && event.preventDefault();
+export const guard = event => unsaved().size > 0 && event.preventDefault();
 
 /** What the form shows. */
 export const draft = () => ({ edited, ...Object.fromEntries(FIELDS.map(name => [name, parts[name].value])) });
-const idOf = ({ edited }) => edited?.name ?? "";
+const idOf = ({ edited }) => edited?.name ?? NEW_KEY;
 export const openId = () => (parts.form.hidden ? undefined : idOf({ edited }));
+
+/** All that was typed and not stored. @returns {Map<Name, object>} */
+export const unsaved = () => new Map(parts.isChanged ? [...drafts, [openId(), draft()]] : drafts);
+
+/** The drafts and the open form, for another page. @returns {Bundle} */
+export function bundle() {
+  const open = openId();
+  return { drafts: open === undefined ? [...drafts] : [...drafts, [open, draft()]], open };
+}
+
+/**
+ * Adds the drafts of another page. That page may have had another token, so the drafts of keys that
+ * this one may not read are dropped. Returns whether the draft of that page's form was added.
+ * @param {Bundle} other
+ */
+export function adopt(other) {
+  for (const [id, one] of other.drafts) {
+    const name = one.edited?.name ?? nameOf(one.key);
+    if (!name || mayRead(name)) drafts.set(id, one);
+  }
+  listDrafts();
+  return drafts.has(other.open);
+}
+
+/** Shows that a write is on its way. A disabled button would lose the focus. @param {boolean} isBusy */
+export function showBusy(isBusy) {
+  text(parts.store, isBusy ? "Storing…" : "Store");
+  attribute(parts.store, "aria-disabled", isBusy && "true");
+}
 
 /** Opens the form with the draft of this record, or else with `fresh`. @param {Name} id */
 export function resume(id, fresh) {
@@ -74,6 +110,7 @@ export function resume(id, fresh) {
   listDrafts();
   edited = given.edited;
   for (const name of FIELDS) parts[name].value = given[name] ?? "";
+  if (edited) parts.key.value = shown(edited.name);
   parts.key.readOnly = !!edited;
   showExpiry(edited?.expires_at_ms);
   conditionChanged();
@@ -82,7 +119,7 @@ export function resume(id, fresh) {
   (edited ? parts.value : parts.key).focus();
 }
 
-export function listDrafts() {
+function listDrafts() {
   const links = [...drafts].map(([id, { key }]) => button(key || "untitled", () => parts.chosen(id), { class: "link mono" }));
   replace(parts.drafts, links.length > 0 && "Not stored yet: ", ...links);
 }
@@ -93,12 +130,14 @@ function showExpiry(expires) {
   parts.expiry.replaceChildren(...(expires ? ["It expires at ", moment(expires), ". Type “never” to keep it forever."] : ["Such as 60s, 15m, 24h."]));
 }
 
-/** Requires a new expiry time, because that of the draft has passed. */
+/** Requires a new expiry time, because there is none to keep. */
 export function askForExpiry(sent) {
-  if (idOf(sent) !== edited?.name) return;
+  if (idOf(sent) !== openId()) return;
   Object.assign(parts.ttl, { required: true, placeholder: "" });
-  text(parts.expiry, "The key has expired. Type a new time, such as 15m, or “never”.");
+  const why = edited ? "The key has expired." : "A new key has no expiry time to keep.";
+  text(parts.expiry, `${why} Type a new time, such as 15m, or “never”.`);
   parts.ttl.focus();
+  parts.expiry.scrollIntoView({ block: "nearest" });
 }
 
 function conditionChanged() {
@@ -108,7 +147,7 @@ function conditionChanged() {
 
 /** Opens the form for a new key, with what was typed there last. @param {Name} folder */
 export function create(folder) {
-  resume("", { edited: null, key: shown(folder), type: TEXT, condition: "absent" });
+  resume(NEW_KEY, { edited: null, key: shown(folder), type: TEXT, condition: "absent" });
 }
 
 /**
@@ -147,9 +186,16 @@ export function storeAlways() {
   parts.form.requestSubmit();
 }
 
-/** Notes that the present value was seen, so that the next write may replace it. */
+/**
+ * Lets the next write replace the current value, which the user has asked to see.
+ * @param {Name} name @param {{ version?: string, expires_at_ms?: number }} record empty if the key has no value
+ */
 export function seen(name, { version, expires_at_ms }) {
   if (edited?.name !== name) return;
+  if (!version) {
+    if (parts.condition.value === "version") parts.condition.value = "absent";
+    return conditionChanged();
+  }
   parts.version.value = version;
   edited.expires_at_ms = expires_at_ms;
   showExpiry(expires_at_ms);

@@ -3,11 +3,11 @@
  *
  * @typedef {import("./types").Listener} Listener
  */
-import { authorization } from "./session.js";
+import * as session from "./session.js";
 
 /** Milliseconds to wait for the next snapshot. The node sends one each second. */
 const SILENCE_MS = 3_500;
-/** Milliseconds before a retry. */
+/** Milliseconds between two attempts to open the stream. */
 const AGAIN_MS = 2_000;
 
 /**
@@ -30,14 +30,13 @@ async function read(response, receive) {
   }
 }
 
-/** The reason in a response without success. @param {Response} response @returns {Promise<string | undefined>} */
-const detail = response => response.json().then(problem => problem.detail, () => undefined);
+/** The problem in a response without success. @param {Response} response @returns {Promise<import("./types").Problem | undefined>} */
+const problemOf = response => response.json().catch(() => undefined);
 
 /**
  * Follows the stream while the page is visible. Browsers open six connections to a node for all of
  * their tabs, so a hidden tab closes its own.
  * @param {Listener} listener
- * @returns {() => void} opens the stream again at once
  */
 export function listen(listener) {
   const seen = new Set();
@@ -48,8 +47,10 @@ export function listen(listener) {
     clearTimeout(timer);
     timer = setTimeout(lost, SILENCE_MS);
     if (name === "cluster") {
+      const snapshot = JSON.parse(data);
+      session.describe(snapshot.token);
       listener.connection("live");
-      listener.snapshot(JSON.parse(data));
+      listener.snapshot(snapshot);
     }
     if (name !== "event" || seen.has(id)) return;
     seen.add(id);
@@ -57,6 +58,7 @@ export function listen(listener) {
     listener.event(JSON.parse(data));
   };
   const lost = () => {
+    session.proceed();
     listener.connection("lost");
     open();
   };
@@ -66,25 +68,27 @@ export function listen(listener) {
     clearTimeout(timer);
     const { signal } = (stream = new AbortController());
     timer = setTimeout(lost, SILENCE_MS + AGAIN_MS);
-    const headers = { ...authorization(), Accept: "text/event-stream", ...(last ? { "Last-Event-ID": last } : {}) };
-    let refusal;
+    const headers = { ...session.authorization(), Accept: "text/event-stream", ...(last ? { "Last-Event-ID": last } : {}) };
+    const began = performance.now();
+    let problem;
     try {
       const response = await fetch("cluster/events", { headers, signal, cache: "no-store", credentials: "omit" });
-      if ([401, 403].includes(response.status)) {
-        clearTimeout(timer);
-        const reason = headers.Authorization && await detail(response);
-        if (!signal.aborted) listener.connection("locked", reason);
-        return;
-      }
       if (response.ok) await read(response, receive);
-      else refusal = await detail(response);
+      else problem = await problemOf(response);
     } catch {
       // The connection is lost, or this page has closed it.
     }
     if (signal.aborted) return;
-    listener.connection("lost", refusal);
     clearTimeout(timer);
-    timer = setTimeout(open, AGAIN_MS);
+
+    if (["needs-token", "not-allowed"].includes(problem?.code)) {
+      if (!session.refuse(problem.detail)) listener.connection("locked");
+      return;
+    }
+    session.proceed();
+    listener.connection("lost", problem?.detail);
+    // A revocation breaks the stream without a reason, which only the next attempt reveals.
+    timer = setTimeout(open, began + AGAIN_MS - performance.now());
   }
 
   function follow() {
@@ -96,5 +100,4 @@ export function listen(listener) {
 
   document.addEventListener("visibilitychange", follow);
   follow();
-  return follow;
 }

@@ -24,6 +24,11 @@ async function* pages(prefix) {
   } while (cursor);
 }
 
+/** Closes the question, because its list is gone. A deletion that runs keeps its "Stop". @param {Element} place */
+export function dismiss(place) {
+  if (!place.dataset.busy) replace(place);
+}
+
 /**
  * Asks in `place` whether to delete the keys, and then deletes them.
  * @param {Element} place @param {Name} prefix @param {() => void} done runs after the last deletion

@@ -71,7 +71,12 @@ export interface Snapshot {
   operations: Operation[];
   /** Only nodes of `a3 dev` send it. */
   dev?: Dev;
+  /** Only a stream that was opened with a token has it. */
+  token?: Token;
 }
+
+/** `readable` has the prefixes of the keys that the token may read. */
+export interface Token { name: string; admin: boolean; readable: string[] }
 
 /** An event of the stream. */
 export interface Happening { number: number; at_ms: number; node: string; kind: string; text: string }

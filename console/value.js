@@ -19,7 +19,7 @@ export function bytesOf(record) {
 }
 
 /** The line end of a text. A text field changes all line ends to `\n`. @param {string} text */
-export const lineEnd = text => (text.includes("\r\n") ? "\r\n" : "\n");
+export const lineEnd = text => text.match(/\r\n?|\n/)?.[0] ?? "\n";
 
 /** Whether a text is the same after a text field has changed its line ends. @param {string} text */
 export const isEditable = text => text.replace(/\r\n?/g, "\n").replaceAll("\n", lineEnd(text)) === text;

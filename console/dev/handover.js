@@ -5,6 +5,7 @@
  */
 import * as form from "../form.js";
 import * as keys from "../keys.js";
+import * as session from "../session.js";
 
 const PREFIX = "#moved/";
 /** Browsers refuse much longer addresses. */
@@ -52,21 +53,18 @@ export async function leave(url) {
 
 /** The fragment for the next page, unless it is too long. @param {number} from @param {keyof REASONS} why */
 export function pack(from, why) {
-  const open = form.openId(), drafts = new Map(form.drafts);
-  if (open !== undefined) drafts.set(open, form.draft());
   const forms = Object.entries(sources).map(([name, source]) => [name, source()]);
-  const state = { ...Object.fromEntries(forms), from, why, views: visitedViews(), drafts: [...drafts], open };
+  const state = { ...Object.fromEntries(forms), from, why, views: visitedViews(), ...form.bundle() };
   const hash = PREFIX + encodeURIComponent(JSON.stringify(state));
   if (hash.length > LENGTH_MAX) return undefined;
   removeEventListener("beforeunload", form.guard);
+  session.release();
   return hash;
 }
 
 /** Restores the drafts of Keys, and returns why the page has moved. @param {number} own */
 export function arrive(own) {
   if (!arrived.drafts) return "";
-  for (const [id, draft] of arrived.drafts) form.drafts.set(id, draft);
-  form.listDrafts();
-  if (arrived.open !== undefined) keys.resume(arrived.open);
+  keys.restore(arrived);
   return `n${Number(arrived.from)} ${REASONS[arrived.why]}, so this page has moved to n${own}.`;
 }

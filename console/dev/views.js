@@ -1,13 +1,21 @@
 /**
  * Adds the views of an `a3 dev` cluster to the page. Other nodes do not serve this directory.
  */
-import { el } from "../dom.js";
+import { el, empty } from "../dom.js";
+import { isAdmin } from "../session.js";
 import * as control from "./control.js";
 import { arrive } from "./handover.js";
 import * as learn from "./learn.js";
 import * as network from "./network.js";
 import * as timeline from "./timeline.js";
 import * as words from "./words.js";
+
+/** Stands in for each of these views, because all requests to `a3 dev` need the admin permission. */
+const denied = {
+  isDenied: true,
+  build: root => root.append(empty("This view requires the admin permission", "Sign out, and enter the token in the file admin.token.")),
+  update() {},
+};
 
 /**
  * Returns what to do when the page has lost its node.
@@ -23,8 +31,8 @@ export async function install(snapshot, mount) {
   }
   document.querySelector("main").append(control.toast, words.tip);
   addEventListener("click", control.followLink);
-  words.load();
-  mount({ timeline, learn, network });
+  if (isAdmin()) words.load();
+  mount(isAdmin() ? { timeline, learn, network } : { timeline: denied, learn: denied, network: denied });
   control.warn(arrive(control.now.own));
   return control.onLost;
 }

@@ -69,6 +69,7 @@ const ASSETS: &[Asset] = assets! {
     "api.js": JS_CONTENT_TYPE;
     "live.js": JS_CONTENT_TYPE;
     "session.js": JS_CONTENT_TYPE;
+    "signin.js": JS_CONTENT_TYPE;
     "dom.js": JS_CONTENT_TYPE;
     "format.js": JS_CONTENT_TYPE;
     "ring.js": JS_CONTENT_TYPE;
@@ -78,6 +79,7 @@ const ASSETS: &[Asset] = assets! {
     "folders.js": JS_CONTENT_TYPE;
     "removal.js": JS_CONTENT_TYPE;
     "form.js": JS_CONTENT_TYPE;
+    "drafts.js": JS_CONTENT_TYPE;
     "record.js": JS_CONTENT_TYPE;
     "value.js": JS_CONTENT_TYPE;
     "healing.js": JS_CONTENT_TYPE;
@@ -200,7 +202,7 @@ mod tests {
     use super::*;
 
     /// Maximum size of all files together, uncompressed, in bytes.
-    const BYTES_MAX: usize = 113_000;
+    const BYTES_MAX: usize = 135_000;
     /// The same for the files of `a3 dev`.
     const DEV_BYTES_MAX: usize = 84_000;
 

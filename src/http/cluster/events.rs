@@ -9,18 +9,19 @@
 //! every 2 s while a stream is open. Convergence costs one request per pair of nodes, so the
 //! console checks it only while that view is open.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use a3_node::Node;
 use a3_node::shared::event_log;
-use a3_types::Identity;
-use axum::Json;
+use a3_types::{AccessToken, Identity};
 use axum::extract::State;
 use axum::http::header::VARY;
 use axum::http::{HeaderMap, HeaderName};
 use axum::response::sse::Event;
 use axum::response::{IntoResponse, Response};
+use axum::{Extension, Json};
 use futures_util::stream::{self, Stream, StreamExt};
 use serde::Serialize;
 use serde_json::value::RawValue;
@@ -31,6 +32,7 @@ use utoipa_axum::routes;
 use crate::http::problem::{Code, Problem};
 use crate::http::request::accept::prefers;
 use crate::http::request::query::NoParameters;
+use crate::http::request::sender::TokenHolder;
 use crate::http::request::shares::{Requester, Share};
 use crate::http::response::event_stream::event_stream;
 use crate::http::{Api, ApiState, DevPanel};
@@ -83,6 +85,7 @@ pub(in crate::http) fn routes() -> OpenApiRouter<Arc<ApiState>> {
 async fn events(
     State(api): Api,
     client: Requester,
+    holder: Option<Extension<TokenHolder>>,
     headers: HeaderMap,
     _: NoParameters,
 ) -> Result<Response, Problem> {
@@ -100,7 +103,8 @@ async fn events(
     let run_id = run_id(&api.node.identity());
     let last_event =
         headers.get(&LAST_EVENT_ID).and_then(|id| parse_event_number(id.to_str().ok()?, &run_id));
-    let events = live_events(&api, last_event.unwrap_or(0), permit);
+    let token = holder.map(|Extension(TokenHolder(token))| token);
+    let events = live_events(&api, token, last_event.unwrap_or(0), permit);
     Ok((vary, event_stream(events)).into_response())
 }
 
@@ -125,11 +129,36 @@ struct LiveSnapshot {
     snapshot: SnapshotBody,
     #[serde(skip_serializing_if = "Option::is_none")]
     dev: Option<Arc<RawValue>>,
+    /// Tells the console who is signed in. It is not part of the public API either.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    token: Option<OwnToken>,
+}
+
+/// The access token with which a stream was opened.
+#[derive(Serialize)]
+struct OwnToken {
+    name: String,
+    admin: bool,
+    /// The prefixes of the keys that the token may read.
+    readable: BTreeSet<String>,
+}
+
+impl From<&AccessToken> for OwnToken {
+    fn from(token: &AccessToken) -> Self {
+        let grants = &token.grants;
+        let readable = if grants.admin {
+            BTreeSet::from([String::new()])
+        } else {
+            grants.read.iter().chain(&grants.write).cloned().collect()
+        };
+        Self { name: token.name.clone(), admin: grants.admin, readable }
+    }
 }
 
 struct LiveStream {
     node: Arc<Node>,
     dev_panel: Option<Arc<dyn DevPanel>>,
+    token: Option<Arc<AccessToken>>,
     ticks: Interval,
     /// The number of the last event that was sent.
     last_event_number: u64,
@@ -138,6 +167,7 @@ struct LiveStream {
 
 fn live_events(
     api: &ApiState,
+    token: Option<Arc<AccessToken>>,
     last_event_number: u64,
     permit: Share,
 ) -> impl Stream<Item = Result<Event, axum::Error>> + use<> {
@@ -146,6 +176,7 @@ fn live_events(
     let live = LiveStream {
         node: Arc::clone(&api.node),
         dev_panel: api.dev_panel.clone(),
+        token,
         ticks,
         last_event_number,
         _permit: permit,
@@ -171,7 +202,9 @@ impl LiveStream {
 
         let run_id = run_id(&self.node.identity());
         let dev = self.dev_panel.as_ref().map(|panel| panel.state());
-        let snapshot = LiveSnapshot { snapshot: SnapshotBody::from_node(&self.node).await, dev };
+        let token = self.token.as_deref().map(OwnToken::from);
+        let snapshot = SnapshotBody::from_node(&self.node).await;
+        let snapshot = LiveSnapshot { snapshot, dev, token };
         let cluster = Event::default().event("cluster").retry(RECONNECT_DELAY).json_data(snapshot);
 
         let mut events = vec![cluster];
