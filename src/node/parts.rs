@@ -18,6 +18,7 @@ use super::shared::health::PeerHealthTable;
 use super::shared::missed_slots::MissedSlots;
 use super::shared::routing::Routing;
 use super::shared::throttle::ClientRequestCount;
+use super::shared::topology_events::TopologyEvents;
 
 /// The interfaces through which a node calls its peers, accesses its disk, reads the clock, draws
 /// random numbers and spawns tasks.
@@ -55,8 +56,9 @@ impl NodeParts {
     pub fn new(options: Options, ports: Ports, reserved: Hlc) -> Self {
         let Ports { peers, store, clock: wall, entropy, spawn } = ports;
         let me = store.identity().node;
-        let routing = Arc::<Routing>::default();
         let events = EventLog::new(Arc::clone(&wall));
+        let topology_events = TopologyEvents { me, log: Arc::clone(&events) };
+        let routing = Arc::new(Routing::with_events(topology_events));
 
         Self {
             me,

@@ -11,3 +11,4 @@ pub(crate) mod missed_slots;
 pub(crate) mod reply_inbox;
 pub(crate) mod routing;
 pub(crate) mod throttle;
+pub(crate) mod topology_events;

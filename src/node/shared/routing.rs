@@ -20,6 +20,7 @@ use a3_types::{Epoch, InstanceId, NodeNum, Slot, SlotSet, Topology};
 use parking_lot::{Mutex, RwLock};
 
 use crate::shared::latest::{Follower, Latest};
+use crate::shared::topology_events::TopologyEvents;
 
 #[derive(Debug)]
 struct NewestTopology {
@@ -41,9 +42,15 @@ pub struct Routing {
     /// Held while setting an instance's address, so that the topology cannot change after we have
     /// checked that the instance is a member.
     address_lock: Mutex<()>,
+    /// Is told of each activation directly, because a follower of the epoch may skip some.
+    events: Option<TopologyEvents>,
 }
 
 impl Routing {
+    pub(crate) fn with_events(events: TopologyEvents) -> Self {
+        Self { events: Some(events), ..Self::default() }
+    }
+
     /// Returns the ring used to route and validate requests. Returns `None` if the node has not
     /// joined a cluster yet, or has been replaced by another instance.
     pub fn ring(&self) -> Option<Arc<Ring>> {
@@ -118,10 +125,15 @@ impl Routing {
             return;
         }
 
-        let epoch = topology.epoch;
-        *newest = Some(NewestTopology { ring: Arc::new(Ring::new(topology)), is_fenced });
+        let ring = Arc::new(Ring::new(Arc::clone(&topology)));
+        let previous = newest.replace(NewestTopology { ring, is_fenced });
         drop(newest);
-        self.epoch.modify(|current| *current = epoch);
+
+        if let Some(events) = &self.events {
+            let previous = previous.as_ref().map(|previous| &**previous.ring.topology());
+            events.record(previous, &topology);
+        }
+        self.epoch.modify(|current| *current = topology.epoch);
     }
 
     /// Saves a newer topology of this node's cluster, sets the addresses of its new instances, and

@@ -30,7 +30,7 @@ use a3_protocol::topology::bootstrap::format_nodes;
 use a3_protocol::topology::change::{self, InvalidChange, TopologyRequest};
 use a3_protocol::topology::recovery;
 use a3_protocol::topology::ring::Ring;
-use a3_types::{Epoch, NodeNum, NodeState, Topology};
+use a3_types::{NodeNum, NodeState, Topology};
 use futures_util::future::join_all;
 use tokio::time::{MissedTickBehavior, interval};
 
@@ -41,6 +41,7 @@ use crate::access::AccessTokens;
 use crate::member_states::MemberStates;
 use crate::parts::NodeParts;
 use crate::shared::directory::Liveness;
+use crate::shared::topology_events::change_id;
 use crate::topology::views::ChangeView;
 use progress::{CatchUpReport, MissingProgressReport};
 
@@ -339,11 +340,6 @@ impl ChangeDriver {
 
         progress::change_view(&ring, Vec::new(), |_| false).ok_or(ChangeFailure::NoPendingChange)
     }
-}
-
-/// Returns the epoch in which the pending change started, which identifies that change.
-fn change_id(topology: &Topology) -> Option<Epoch> {
-    topology.moving.as_ref().map(|moving| moving.since)
 }
 
 /// Starts removing a member that is down. If that is not possible, the error tells the operator

@@ -40,7 +40,6 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use crate::parts::NodeParts;
 use crate::shared::directory::Liveness;
-use crate::shared::event_log::EventKind;
 
 /// How long a member must be down before it is considered dead.
 pub const DEAD_MEMBER_TIMEOUT: Duration = Duration::from_secs(60);
@@ -103,53 +102,15 @@ impl TopologyConsensus {
     /// Tracks downtimes, fetches newer topologies and finishes abandoned proposals, until the node
     /// shuts down.
     pub(crate) async fn run(self: Arc<Self>) {
-        let mut epoch = self.parts.routing.follow_epoch();
-        let mut previous_ring = self.parts.routing.ring();
         let mut open_vote = None;
         let mut tick = interval(CHECK_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
         loop {
-            tokio::select! {
-                biased;
-                () = epoch.changed() => {
-                    let ring = self.parts.routing.ring();
-                    if let Some((old, new)) = previous_ring.as_ref().zip(ring.as_ref()) {
-                        self.log_new_epoch(old, new);
-                    }
-                    previous_ring = ring;
-                }
-                _ = tick.tick() => {
-                    self.update_down_members();
-                    self.fetch_newer_topology().await;
-                    open_vote = self.check_undecided_proposal(open_vote).await;
-                }
-            }
-        }
-    }
-
-    /// Adds events for a new epoch, and for the members that it adds or replaces.
-    fn log_new_epoch(&self, old: &Ring, new: &Ring) {
-        let NodeParts { events, me, .. } = &self.parts;
-        let epoch = new.epoch();
-        events.record(*me, EventKind::Topology, format!("switched to epoch {epoch}"));
-
-        for member in &new.topology().members {
-            if member.node != *me && old.topology().member(member.node).is_none() {
-                let text = format!("became a member in epoch {epoch}");
-                events.record(member.node, EventKind::Topology, text);
-            }
-        }
-
-        for node in consensus::replaced_members(old.topology(), new.topology()) {
-            if node != *me
-                && let Some(member) = new.topology().member(node)
-            {
-                let instance = member.instance;
-                tracing::info!(%epoch, %instance, "{node} was replaced by a new instance");
-                let text = format!("was replaced by a new instance in epoch {epoch}: {instance}");
-                events.record(node, EventKind::Topology, text);
-            }
+            tick.tick().await;
+            self.update_down_members();
+            self.fetch_newer_topology().await;
+            open_vote = self.check_undecided_proposal(open_vote).await;
         }
     }
 
