@@ -356,6 +356,8 @@ struct SnapshotBody {
     /// `starting`, `serving`, `draining` or `failed`.
     #[schema(value_type = String)]
     state: OwnState,
+    /// Whether the node is no longer a member of its cluster. If so, it is about to stop.
+    left: bool,
     /// The wall clock of this node, in milliseconds since 1970.
     at_ms: u64,
     /// Whether the node is ready for clients. See `checks` for the individual readiness checks.

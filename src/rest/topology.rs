@@ -1,5 +1,10 @@
 //! JSON bodies for planning and tracking topology changes, and for recovering from a lost majority.
 
+use std::time::Duration;
+
+use a3_types::text::pluralize;
+use a3_types::units::format_duration;
+
 use super::NodeName;
 use super::problem::FailedReplica;
 use super::states::FoundState;
@@ -77,6 +82,9 @@ struct ChangeBody {
     /// A description of the change.
     #[schema(example = "n2 leaves")]
     text: String,
+    /// The progress in words.
+    #[schema(example = "moving 128 slots, 60 of 128 transferred, about 2s left")]
+    progress: String,
     /// The number of slots (out of 256) being moved.
     slots: u64,
     /// The number of slots fetched so far, summed over all members except those in `not_heard`.
@@ -166,4 +174,29 @@ struct RecoveredBody {
     members: Vec<NodeName>,
 }
 
+}
+
+impl ChangeBody {
+    /// Returns the text of `progress`. The CLI calls this too, because it may ask an older node.
+    pub(crate) fn describe_progress(&self) -> String {
+        format!("moving {}{}", pluralize(self.slots, "slot"), self.progress_details())
+    }
+
+    /// Formats the progress as clauses to append to a line, each starting with a comma.
+    pub(crate) fn progress_details(&self) -> String {
+        let ChangeBody { done, total, not_heard, .. } = self;
+
+        let mut line = String::new();
+        if *total > 0 {
+            line.push_str(&format!(", {done} of {total} transferred"));
+        }
+        if !not_heard.is_empty() {
+            line.push_str(&format!(", no report from {}", not_heard.join(", ")));
+        }
+        if let Some(eta_ms) = self.eta_ms.filter(|ms| *ms > 0) {
+            let remaining = format_duration(Duration::from_secs(eta_ms.div_ceil(1000)));
+            line.push_str(&format!(", about {remaining} left"));
+        }
+        line
+    }
 }

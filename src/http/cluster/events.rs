@@ -236,6 +236,7 @@ impl SnapshotBody {
         Self {
             node: node.identity().node.into(),
             state: node.state().into(),
+            left: node.has_left(),
             at_ms: node.wall_ms(),
             ready: readiness.ready,
             checks: readiness.checks.into_iter().map(CheckBody::from).collect(),

@@ -243,6 +243,11 @@ impl Node {
         self.self_report.state()
     }
 
+    /// Whether the cluster has removed this node, or has replaced it with another instance.
+    pub fn has_left(&self) -> bool {
+        self.parts.routing.epoch_if_not_member(self.identity.node, self.identity.instance).is_some()
+    }
+
     /// Whether the node is shutting down, for whatever reason.
     pub fn is_stopping(&self) -> bool {
         self.self_report.is_stopping()

@@ -5,8 +5,7 @@
 
 use std::time::Duration;
 
-use a3_types::text::pluralize;
-use a3_types::units::{format_duration, human_bytes};
+use a3_types::units::human_bytes;
 use bytes::Bytes;
 use clap::Args;
 use hyper::Method;
@@ -186,14 +185,13 @@ impl ChangePoller<'_> {
 
 /// Returns a one-line summary of a change in progress.
 pub(in crate::cli) fn summary(change: &ChangeBody) -> String {
-    let ChangeBody { text, since, slots, .. } = change;
-    let moving = pluralize(slots, "slot");
-    format!("{text}: in progress since epoch {since}, moving {moving}{}", progress_details(change))
+    let ChangeBody { text, since, .. } = change;
+    format!("{text}: in progress since epoch {since}, {}", change.describe_progress())
 }
 
 /// A shorter version of [`summary`] that fits on a terminal's progress line.
 fn progress_line(change: &ChangeBody) -> String {
-    let line = format!("{}{}", change.text, progress_details(change));
+    let line = format!("{}{}", change.text, change.progress_details());
 
     // The reasons are too long for one line, and are of interest only if no end is in sight.
     match change.waiting_for.first() {
@@ -202,24 +200,6 @@ fn progress_line(change: &ChangeBody) -> String {
         }
         _ => line,
     }
-}
-
-/// Formats a change's progress as clauses to append to a line, each starting with a comma.
-fn progress_details(change: &ChangeBody) -> String {
-    let ChangeBody { done, total, not_heard, .. } = change;
-
-    let mut line = String::new();
-    if *total > 0 {
-        line.push_str(&format!(", {done} of {total} transferred"));
-    }
-    if !not_heard.is_empty() {
-        line.push_str(&format!(", no report from {}", not_heard.join(", ")));
-    }
-    if let Some(eta_ms) = change.eta_ms.filter(|ms| *ms > 0) {
-        let remaining = format_duration(Duration::from_secs(eta_ms.div_ceil(1000)));
-        line.push_str(&format!(", about {remaining} left"));
-    }
-    line
 }
 
 /// Prints a topology change. If the change has finished, the CLI has stored the outcome in the

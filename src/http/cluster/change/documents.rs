@@ -91,12 +91,13 @@ impl From<MemberProgress> for ChangeMemberBody {
 
 impl ChangeBody {
     pub(super) fn from_view(view: ChangeView, estimate: Option<ProgressEstimate>) -> Self {
-        Self {
+        let change = Self {
             since: view.since.0,
             epoch: view.epoch.0,
             change: change_kind(&view.change).to_owned(),
             member: affected_member(&view.change),
             text: view.text,
+            progress: String::new(),
             slots: view.slots,
             done: view.members.iter().map(|m| m.done).sum(),
             total: view.members.iter().map(|m| m.slots).sum(),
@@ -112,6 +113,7 @@ impl ChangeBody {
                 .collect(),
             members: view.members.into_iter().map(ChangeMemberBody::from).collect(),
             waiting_for: view.waiting_for.iter().map(FailedReplica::from).collect(),
-        }
+        };
+        Self { progress: change.describe_progress(), ..change }
     }
 }
