@@ -105,17 +105,36 @@ impl RunningCluster {
 
     fn reap_exited(&mut self) -> Result<(), CliError> {
         self.cluster.reap_exited()?;
+
+        // The faults of a node that has left affect nothing, so they must not be listed any more.
+        for row in self.cluster.node_rows().iter().filter(|row| row.has_left) {
+            self.faults.heal_node(NodeNum(row.node));
+            self.pending_response_drops.remove(&row.node);
+        }
         self.record_faults();
         Ok(())
     }
 
-    /// Tells the timeline collector which faults are currently active, and which nodes have left.
-    fn record_faults(&self) {
-        let state = DevState {
+    /// Returns the part of the state that affects all clients: the nodes and their faults. Dropped
+    /// responses are not included, because the workload is exempt from them.
+    fn nodes_and_faults(&self) -> DevState {
+        DevState {
             nodes: self.cluster.node_rows(),
             faults: self.faults.clone(),
             ..DevState::default()
-        };
+        }
+    }
+
+    fn describe_faults(&self) -> Vec<String> {
+        let active = timeline::active_faults(&self.nodes_and_faults());
+        let drops = self.pending_response_drops.iter();
+        let drops = drops.map(|node| ControlRequest::Drop { node: Some(*node) }.describe_effect());
+        active.into_iter().map(|fault| fault.text).chain(drops).collect()
+    }
+
+    /// Tells the timeline collector which faults are currently active, and which nodes have left.
+    fn record_faults(&self) {
+        let state = self.nodes_and_faults();
         self.cluster.collector.set_faults(timeline::active_faults(&state));
         for row in state.nodes.iter().filter(|row| row.has_left) {
             self.cluster.collector.remove_member(NodeNum(row.node));
@@ -186,12 +205,15 @@ impl RunningCluster {
 
     /// Executes a request that changes the cluster, records it, and informs the nodes.
     fn apply_change(&mut self, request: &ControlRequest) -> Result<(), CliError> {
+        let before = self.nodes_and_faults();
         let result = self.execute(request);
         if result.is_ok()
             && let Some(subcommand) = request.subcommand()
         {
             self.add_to_history(&subcommand);
-            if let Some(load) = &mut self.load {
+            if self.nodes_and_faults() != before
+                && let Some(load) = &mut self.load
+            {
                 load.add_fault_mark(subcommand);
             }
         }
@@ -392,6 +414,7 @@ impl RunningCluster {
             nodes: self.cluster.node_rows(),
             faults: self.faults.clone(),
             pending_response_drops: self.pending_response_drops.clone(),
+            fault_descriptions: self.describe_faults(),
             load_report: self.load.as_ref().map(CounterWorkload::report),
             lesson_run: self.steps.run_id,
             step: self.steps.progress(),

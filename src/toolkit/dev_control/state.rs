@@ -27,6 +27,9 @@ pub(crate) struct DevState {
     /// The nodes that will drop the response to their next write.
     #[serde(rename = "drops")]
     pub(crate) pending_response_drops: BTreeSet<u16>,
+    /// A sentence for each thing that `a3 dev heal` would undo, including nodes that are down.
+    #[serde(rename = "injected", default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) fault_descriptions: Vec<String>,
     /// `None` until the workload is first started.
     #[serde(rename = "load")]
     pub(crate) load_report: Option<LoadReport>,
