@@ -3,6 +3,7 @@
  */
 import { el, replace, text } from "./dom.js";
 import { say } from "./format.js";
+import * as injected from "./injected.js";
 import { listen } from "./live.js";
 import * as drafts from "./drafts.js";
 import * as signin from "./signin.js";
@@ -69,11 +70,16 @@ function tabs() {
   });
 }
 
+/** The health of the cluster, in a word. It is known only while snapshots arrive. */
+function health() {
+  if (!snapshot) return ["quiet", "no data yet"];
+  if (snapshot.left) return ["quiet", "not a member"];
+  if (connection !== "live") return ["quiet", "health unknown"];
+  return snapshot.health ? cluster.verdict(snapshot.health) : ["quiet", "no cluster yet"];
+}
+
 function header() {
-  const status = snapshot?.health?.status;
-  const kind = { healthy: "ok", degraded: "warn", unavailable: "bad" }[status] ?? "quiet";
-  const word = !snapshot ? "no data yet" : status ?? "no cluster yet";
-  const pills = [[byId("health"), kind, word], [byId("connection"), ...{ live: ["ok", "live"], lost: ["bad", "no connection"], connecting: ["quiet", "connecting"], locked: ["warn", "locked"] }[connection]]];
+  const pills = [[byId("health"), ...health()], [byId("connection"), ...{ live: ["ok", "live"], lost: ["bad", "no connection"], connecting: ["quiet", "connecting"], locked: ["warn", "locked"] }[connection]]];
   for (const [pill, of, is] of pills) {
     say(pill, of, is);
     pill.className = `pill ${of}`;
@@ -87,7 +93,7 @@ function header() {
 /** Shows a problem that affects all views, and what to do. */
 function notice() {
   const box = byId("notice");
-  const said = connection === "locked" ? signin.notice() : connection === "lost" ? lost() : snapshot && !snapshot.ready ? unready(snapshot) : null;
+  const said = connection === "locked" ? signin.notice() : trouble();
   box.hidden = !said;
   if (said && box.dataset.said !== said.key) replace(box, ...said.parts);
   box.dataset.said = said?.key ?? "";
@@ -96,18 +102,40 @@ function notice() {
   signin.draw();
 }
 
-function lost() {
-  const node = snapshot?.node ?? "The node";
+/** What is wrong with the node that serves the page, if anything. */
+function trouble() {
+  if (snapshot?.left) return left();
+  if (connection === "lost") return lost();
+  return snapshot && !snapshot.ready ? unready(snapshot) : null;
+}
+
+/** A sentence with links to the consoles of the other nodes, and a key that changes with it. */
+function elsewhere() {
   const others = (snapshot?.cluster?.members ?? []).filter(member => member.id !== snapshot.node && member.reachable);
   const links = others.map(member => el("a", { href: `//${member.http_address}/${location.hash}` }, member.id));
+  const parts = links.length ? [" Open the console of another node: ", ...links.flatMap(link => [link, " "])] : [];
+  return { key: links.map(link => link.href).join(), parts };
+}
+
+function left() {
+  const { key, parts } = elsewhere();
+  return { key: `left ${key}`, parts: [el("strong", {}, `${snapshot.node} has left the cluster.`), " Showing the last state that it knew.", ...parts] };
+}
+
+function lost() {
+  const node = snapshot?.node ?? "The node";
+  const others = elsewhere();
   const parts = [el("strong", {}, refusal ? `${node} refused the request: ${refusal}.` : `${node} does not respond.`), " Showing the last known state while reconnecting."];
   if (snapshot?.dev && !refusal) parts.push(" If it was killed or paused, run ", el("code", {}, `a3 dev start ${node}`), " in a terminal to continue here.");
-  if (links.length) parts.push(" Open the console of another node: ", ...links.flatMap(link => [link, " "]));
-  return { key: `lost ${refusal} ${links.map(link => link.href)}`, parts };
+  return { key: `lost ${refusal} ${others.key}`, parts: [...parts, ...others.parts] };
 }
 
 function unready(told) {
   const waits = told.checks.filter(check => !check.ok);
+  if (waits.some(check => check.name === "draining")) {
+    const { key, parts } = elsewhere();
+    return { key: `draining ${key}`, parts: [el("strong", {}, `${told.node} is about to stop.`), ...parts] };
+  }
   const why = waits.map(check => `${check.name}: ${check.detail}`).join("; ");
   return { key: why, parts: [el("strong", {}, `${told.node} is not ready yet.`), ` It is waiting for ${why}.`] };
 }
@@ -132,12 +160,13 @@ function start() {
   for (const type of ["click", "keydown"]) addEventListener(type, pressOnce, { capture: true });
   mount({ cluster, keys, healing, events });
   addEventListener("hashchange", show);
+  injected.subscribe(header);
   listen({
     snapshot: told => {
       snapshot = told;
+      injected.receive(told);
       drafts.arrive(told);
       if (told.dev) dev ??= import("./dev/views.js").then(module => module.install(told, mount));
-      header();
       notice();
       update();
     },
@@ -145,6 +174,7 @@ function start() {
     connection: (now, reason) => {
       connection = now;
       refusal = reason;
+      if (now !== "live") injected.disconnect();
       if (now === "lost") dev?.then(onLost => onLost(snapshot));
       header();
       notice();

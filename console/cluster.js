@@ -2,9 +2,11 @@
  * The view "Cluster": its health, the ring, and a card or a row for each node.
  */
 import * as api from "./api.js";
+import * as change from "./change.js";
 import { nameOf } from "./names.js";
 import { attribute, el, empty, field, follow, panel, replace, row, svg, table, text } from "./dom.js";
 import { UNKNOWN, bytes, chip, chips, colour, count, counted, duration, listed, say } from "./format.js";
+import { faults } from "./injected.js";
 import * as ring from "./ring.js";
 
 /** The time span of the curve on a card, in seconds. */
@@ -36,6 +38,7 @@ export function build(root) {
   parts.none = el("div", {});
   root.append(
     el("section", { class: "panel hero", "aria-label": "Health" }, el("div", {}, parts.word, parts.said), parts.figures),
+    change.create(),
     parts.none,
     el("div", { class: "split" },
       panel("Ring", [parts.ring.picture, parts.slot, parts.notes, finder()]),
@@ -71,6 +74,8 @@ function finder() {
 /** @param {Snapshot} snapshot */
 export function update(snapshot) {
   const { cluster, health } = snapshot;
+  if (snapshot.left) change.track(null);
+  else change.refresh();
   if (!cluster || !health) {
     replace(parts.none, empty("There is no cluster yet", "The node is still looking for the other members: see the message above."));
     return;
@@ -84,7 +89,7 @@ export function update(snapshot) {
   if (!shown.parentNode) replace(parts.nodes, shown);
   if (shown === parts.rows) follow(parts.table.body, cluster.members, member => member.id, line, refreshLine);
   else follow(parts.cards, cluster.members, member => member.id, card, (node, member) => refresh(node, member, snapshot));
-  if (drawn !== cluster.epoch) redraw(cluster.epoch, gone);
+  if (drawn !== cluster.epoch && !snapshot.left) redraw(cluster.epoch, gone);
   parts.ring.gone(gone);
   parts.ring.rest(counted(cluster.members.length, "node"), `${counted(cluster.rf, "copy", "copies")} of each key`);
 }
@@ -92,28 +97,32 @@ export function update(snapshot) {
 async function redraw(epoch, gone) {
   drawn = epoch;
   const answer = await api.ring();
+  if (drawn !== epoch) return;
   if (!answer.ok) return void (drawn = null);
   /** @type {import("./types").Ring} */
   const { slots, warnings, moving } = answer.body;
   parts.ring.draw(slots);
-  if (moving) warnings.unshift(`${moving.text}, since epoch ${moving.since}: moving ${counted(moving.slots, "slot")}`);
+  change.track(moving);
   replace(parts.notes, ...warnings.map(note => el("p", { class: "hint" }, note)));
   parts.ring.gone(gone);
 }
 
 function hero(cluster, health) {
   const short = health.slots_total - health.slots_full;
-  const kind = { healthy: "ok", degraded: "warn", unavailable: "bad" }[health.status];
+  const hasFaults = faults().length > 0;
   const failing = (what, slots) => (slots ? `${what} fail or are delayed in ${count(slots)} of ${health.slots_total} slots.` : "");
   const works = [failing("Plain writes", health.slots_without_writes) || "Plain reads and writes work.", failing("Conditional and linearizable writes", health.slots_without_conditions)].join(" ").trim();
   const missing = short ? ` ${counted(short, "slot")} of ${health.slots_total} ${short === 1 ? "is" : "are"} missing a copy while ${cause(health)}.` : "";
-  const sick = health.sick.map(one => `${one.text[0] === "n" ? one.text : capital(one.text)}: ${one.advice}. `).join("");
+  // The node's advice is about real hardware, which is not the cause while faults are injected.
+  const advice = one => (hasFaults ? "" : `: ${one.advice}`);
+  const sick = health.sick.map(one => `${one.text[0] === "n" ? one.text : capital(one.text)}${advice(one)}. `).join("");
   const said = {
     healthy: "All copies of all keys are reachable.",
     degraded: works + missing,
     unavailable: `${counted(health.slots_unavailable, "slot")} of ${health.slots_total} cannot be served at quorum while ${cause(health)}. Bring back a node; ${health.slots_without_replicas === 0 ? "every key can still be read, written and listed at one" : "reads and writes at one may still work"}.`,
   }[health.status];
-  say(parts.word, kind, capital(health.status));
+  const [kind, word] = verdict(health);
+  say(parts.word, kind, capital(word));
   text(parts.said, sick + said);
   const sum = of => cluster.members.reduce((all, member) => all + (member.reachable ? member[of] ?? 0 : 0), 0);
   figures(parts.figures, [
@@ -123,6 +132,15 @@ function hero(cluster, health) {
     ["Hints waiting", count(health.hints_pending)],
     ["Epoch", count(cluster.epoch)],
   ]);
+}
+
+/**
+ * The health of the cluster, in a word. A node does not notice every injected fault.
+ * @param {import("./types").Health} health @returns {["ok" | "warn" | "bad", string]}
+ */
+export function verdict({ status }) {
+  if (status === "healthy" && faults().length) return ["warn", `${counted(faults().length, "fault")} injected`];
+  return [{ healthy: "ok", degraded: "warn", unavailable: "bad" }[status], status];
 }
 
 function capital(word) {

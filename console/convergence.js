@@ -6,23 +6,33 @@ import * as api from "./api.js";
 import { nameOf } from "./names.js";
 import { button, el, empty, panel, replace, table } from "./dom.js";
 import { chip, counted, listed, moment, state } from "./format.js";
+import { faults } from "./injected.js";
 
 const CHUNKS = 16;
 /** Milliseconds between two refreshes of the visible map. */
 const EVERY_MS = 10_000;
+/** The same while some pairs cannot be compared, although this node reaches all members. */
+const RETRY_MS = 1_000;
 /** The maximum number of listed keys per pair. */
 const KEYS_MAX = 200;
 
 const SIGNS = { equal: "=", differs: "≠", unknown: "?" };
 
 const parts = {};
-let asked = 0, busy = false, drawn, reachable = new Set();
+let drawn, shownPairs = [], reachable = new Set();
+/** The circumstances under which the map is valid. @type {string | undefined} */
+let basis;
+/** The number of the latest comparison. The answer to an earlier one is ignored. */
+let latest = 0;
+/** When the next comparison is due. None is while one is in progress. */
+let dueAt = 0;
+let isListing = false, reachesAll = false, hasHints = false;
 
 export function create() {
-  parts.map = el("div", {}, el("p", { class: "quiet" }, "Asking every pair of nodes …"));
+  parts.map = el("div", {});
   parts.keys = el("div", {});
   parts.said = el("span", { role: "status" });
-  parts.compare = button("Compare now", () => compare(false));
+  parts.compare = button("Compare now", () => compare(isListing));
   parts.name = button("List the keys that differ", () => compare(true));
   return panel("Are the copies in sync?", [
     el("p", { class: "quiet" }, "The page compares each pair of nodes that share keys. Writes in progress show as ≠ for a moment."),
@@ -31,26 +41,54 @@ export function create() {
     el("div", { class: "row" }, parts.compare, parts.name), parts.keys], parts.said);
 }
 
-/** @param {import("./types").Snapshot} snapshot */
-export function update({ node, cluster }) {
-  reachable = new Set([node, ...(cluster?.members ?? []).filter(member => member.reachable).map(member => member.id)]);
-  refresh();
+/**
+ * The facts on which a report about all members rests. If they change, the report is outdated.
+ * @param {import("./types").Snapshot} snapshot
+ */
+export function circumstances({ cluster, health, operations }) {
+  const members = cluster?.members.map(member => [member.reachable, member.state, member.hints_owed > 0]);
+  const repairs = operations.map(operation => [operation.id, operation.state]);
+  return JSON.stringify([cluster?.epoch, members, health?.hints_pending > 0, repairs, faults()]);
 }
 
-/** Compares again if the map is old. */
-export function refresh() {
-  if (Date.now() - asked >= EVERY_MS) compare(false);
+/** @param {import("./types").Snapshot} snapshot */
+export function update(snapshot) {
+  const members = snapshot.cluster?.members ?? [];
+  reachable = new Set([snapshot.node, ...members.filter(member => member.reachable).map(member => member.id)]);
+  reachesAll = members.every(member => member.reachable);
+  hasHints = snapshot.health?.hints_pending > 0;
+
+  const current = circumstances(snapshot);
+  if (current !== basis) {
+    basis = current;
+    withdraw();
+    compare(isListing);
+  } else if (Date.now() >= dueAt) {
+    compare(false);
+  }
+}
+
+/** Removes the verdict. The rows of the map stay, so that the buttons below it do not move. */
+function withdraw() {
+  replace(parts.said, state("quiet", "comparing …"));
+  replace(parts.keys);
+  if (shownPairs.length) drawMap(shownPairs.map(({ nodes }) => ({ nodes, chunks: [], reason: "comparing …" })));
+  else replace(parts.map, el("p", { class: "quiet" }, "Asking every pair of nodes …"));
 }
 
 /** Compares the copies. With `keys`, it lists the keys that differ. @param {boolean} keys */
 async function compare(keys) {
-  if (busy && !keys) return;
-  busy = true;
-  asked = Date.now();
+  const number = ++latest;
+  dueAt = Infinity;
+  isListing = keys;
   if (keys) replace(parts.keys, el("p", { class: "quiet" }, "Comparing key by key …"));
   const answer = await api.convergence(keys);
-  busy = false;
-  asked = Date.now();
+  if (number !== latest) return;
+
+  isListing = false;
+  shownPairs = answer.body?.pairs ?? [];
+  const isUnsettled = !answer.ok || (reachesAll && shownPairs.some(pair => pair.reason));
+  dueAt = Date.now() + (isUnsettled ? RETRY_MS : EVERY_MS);
   // A list of keys describes one moment, so it is removed once the map contradicts it.
   const summary = answer.body?.pairs?.map(pair => pair.status).join();
   if (!answer.ok || summary !== drawn) replace(parts.keys);
@@ -69,6 +107,10 @@ function draw({ status, pairs, scrubs }) {
   replace(parts.said, verdict(status));
   replace(parts.scrubs, "All rows on disk were last verified: ", ...scrubs.flatMap(scrub => [chip(scrub.node), " ", verified(scrub), "  "]));
   if (!pairs.length) return replace(parts.map, empty("There are no copies to compare", "There is one node, or each key has one copy. Add nodes, or raise the replication factor."));
+  drawMap(pairs);
+}
+
+function drawMap(pairs) {
   const { whole, body } = table("Comparison by pair and chunk", ["Pair", ...Array.from({ length: CHUNKS }, (_, chunk) => chunk.toString(16)), "Result"]);
   whole.classList.add("map");
   body.append(...pairs.map(line));
@@ -76,6 +118,8 @@ function draw({ status, pairs, scrubs }) {
 }
 
 function verdict(status) {
+  // A hint holds a write that a replica may lack, even if the replicas agree with each other.
+  if (status === "equal" && hasHints) return state("warn", "hints are waiting");
   return { equal: () => state("ok", "all copies are equal"), differs: () => state("warn", "some copies differ"), unknown: () => state("quiet", "not fully compared") }[status]();
 }
 

@@ -21,10 +21,6 @@ export function build(root) {
   root.append(convergence.create(), el("div", { class: "halves" }, repairs(), el("div", {}, hints(), tombstones())));
 }
 
-export function show() {
-  convergence.refresh();
-}
-
 /** @param {Snapshot} snapshot */
 export function update(snapshot) {
   convergence.update(snapshot);
@@ -128,10 +124,12 @@ function tombstones() {
 
 /** Shows the tombstones, and what delays their purge. @param {Snapshot} snapshot */
 async function remembered(snapshot) {
-  const epoch = snapshot.cluster?.epoch;
-  if (epoch === parts.epoch && Date.now() - parts.asked < TOMBSTONES_EVERY_MS) return;
-  Object.assign(parts, { epoch, asked: Date.now() });
+  const basis = convergence.circumstances(snapshot);
+  if (basis === parts.basis && Date.now() - parts.asked < TOMBSTONES_EVERY_MS) return;
+  if (basis !== parts.basis) replace(parts.waiting, state("quiet", "asking the members …"));
+  Object.assign(parts, { basis, asked: Date.now() });
   const answer = await api.tombstones();
+  if (basis !== parts.basis) return;
   parts.tombstones.hidden = !answer.ok;
   if (!answer.ok) return;
   /** @type {import("./types").Tombstones} */

@@ -63,6 +63,8 @@ export interface Operation {
 export interface Snapshot {
   node: string;
   at_ms: number;
+  /** Whether the cluster has removed the node. */
+  left: boolean;
   ready: boolean;
   checks: { name: string; ok: boolean; detail: string }[];
   cluster: Cluster | null;
@@ -84,6 +86,8 @@ export interface Happening { number: number; at_ms: number; node: string; kind: 
 export interface Slot { slot: string; replicas: string[]; before?: string[] }
 
 export interface Ring { slots: Slot[]; warnings: string[]; moving: { since: number; text: string; slots: number } | null }
+
+export interface Change { text: string; progress: string; done: number; total: number; waiting_for: { node: string; reason: string }[] }
 
 export interface Tombstones {
   tombstones: number;
@@ -124,6 +128,8 @@ export interface Dev {
   /** Changes whenever a run of a lesson begins or ends, in the console or in a terminal. */
   lesson_run: number;
   step: { run: number; lesson: number; step: number; attempt: number; running: boolean } | null;
+  /** A sentence for each fault. Absent if there is none. */
+  injected?: string[];
   setup: { running: boolean; error: string | null } | null;
   load: Load | null;
 }
@@ -140,6 +146,8 @@ export interface Way {
   acknowledged: number;
   refused: number;
   refused_at: [number, number][];
+  /** How many of the refused writes may have been applied. */
+  unknown: number;
   old: number;
   lost: number;
   latency_ms: number | null;

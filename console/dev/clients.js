@@ -17,7 +17,7 @@ const RECENT_MS = 1_600;
 const WAYS = { one: "*one*", quorum: "*quorum*", linearizable: "*linearizable*", conditional: "quorum with a *condition*", add: "add" };
 const TWO_COPIES = "This cluster keeps two copies of each key. If a node fails, plain reads and writes continue. However, *linearizable*, a *condition* and add need both copies, so they fail for the keys of that node. ";
 const CASES = {
-  refused: ["refusal", "The node returned an error, or did not respond in time."],
+  refused: ["refusal", "The node returned an error, or did not respond in time. If the outcome of a write is unknown, it may have been applied."],
   old: ["stale read", "The read began after the write was acknowledged, and still returned an older value."],
   lost: ["lost addition", "The addition was acknowledged, but a write that did not include it won."],
 };
@@ -34,7 +34,7 @@ export function create() {
   chart.append(el("span", { class: "hidden" }, "History"), (parts.marks = svg("svg", { class: "marks", role: "img", "aria-label": "Faults in the last minute" })));
   parts.rows = body;
   parts.case = el("div", { class: "case", role: "status" });
-  parts.all = el("div", { class: "clients" }, whole, el("p", { class: "legend" }, "Click a count to see its latest example. Latency is the mean time per attempt over the last 10 s.",
+  parts.all = el("div", { class: "clients" }, whole, el("p", { class: "legend" }, "Click a count to see its latest example. An unknown write may have been applied. Latency is the mean time per attempt over the last 10 s.",
     el("span", {}, "Per second:", ...["answered", "old", "refused"].map(kind => el("span", { class: kind }, kind === "old" ? "stale" : kind)))), parts.case);
   parts.toggle = button("", () => {
     replace(parts.case);
@@ -89,7 +89,7 @@ function labels(marks) {
 /** @param {Way} way */
 function line({ way }) {
   return el("tr", {}, el("th", { scope: "row" }, ...inline(WAYS[way])), el("td", { class: "now" }), el("td", { class: "number latency", "data-label": "Latency" }),
-    ...Object.keys(CASES).map(kind => el("td", { class: "number", "data-label": `${CASES[kind][0]}s` }, button("", () => showCase(way, kind), { class: `link ${kind}`, title: `Show the last ${CASES[kind][0]}` }))),
+    ...Object.keys(CASES).map(kind => el("td", { class: "number", "data-label": `${CASES[kind][0]}s` }, button("", () => showCase(way, kind), { class: `link ${kind}`, title: `Show the last ${CASES[kind][0]}` }), el("small", {}))),
     el("td", {}, svg("svg", { viewBox: `0 0 ${SECONDS} 1`, preserveAspectRatio: "none", "aria-hidden": "true" }, ...["answered", "old", "refused", "fault"].map(kind => svg("path", { class: kind })))));
 }
 
@@ -103,10 +103,12 @@ function refresh(row, way, load, marks) {
   }).map(([node]) => `n${node}`);
   say(row.children[1], ...(!load.running ? ["quiet", "stopped"] : refusing.length ? ["bad", `refused at ${listed(refusing)}`] : ["ok", "answered"]));
   text(row.querySelector(".latency"), duration(way.latency_ms));
+  const notes = { refused: way.unknown ? ` (${count(way.unknown)} unknown)` : "", old: "", lost: ` of ${count(way.acknowledged)}` };
   for (const kind of Object.keys(CASES)) {
     const figure = row.querySelector(`button.${kind}`);
     text(figure, count(way[kind]));
     figure.disabled = !way[kind];
+    text(figure.nextSibling, notes[kind]);
   }
   const { answered, old, refused } = way.per_second;
   const most = Math.max(1, ...load.ways.flatMap(({ per_second: all }) => all.answered.map((n, at) => n + all.refused[at])));

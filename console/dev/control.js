@@ -5,18 +5,17 @@
  */
 import { ask } from "../api.js";
 import { el, follow, text } from "../dom.js";
+import * as injected from "../injected.js";
 import * as handover from "./handover.js";
 
-/** For this many milliseconds, a snapshot may be older than a response. */
-const LAG_MS = 2_000;
 const TOAST_MS = 8_000;
 const PROBE_MS = 4_000;
 const FORWARD_ADVICE = "If the cluster is remote, forward each node's port under its own number.";
 
 /** @type {{ snapshot: Snapshot, dev: Dev, own: number, redraw: () => void }} */
-export const now = { redraw() {} };
+export const now = { redraw() {}, get dev() { return injected.devState(); } };
 export const toast = el("p", { class: "notice toast", role: "alert" });
-let received = 0, timer, isMoving = false, selection = handover.arrived.selection, homes = [], clusterId;
+let timer, isMoving = false, selection = handover.arrived.selection, homes = [], clusterId;
 handover.sources.selection = () => selected()?.node;
 
 /** @param {Snapshot} snapshot */
@@ -24,7 +23,6 @@ export function receive(snapshot) {
   now.snapshot = snapshot;
   now.own = Number(snapshot.node.slice(1));
   clusterId = snapshot.cluster?.cluster_id ?? clusterId;
-  if (snapshot.dev && (Date.now() - received > LAG_MS || snapshot.dev.serial >= now.dev.serial)) now.dev = snapshot.dev;
 }
 
 export const nodes = () => now.dev.nodes.filter(row => !row.left);
@@ -71,11 +69,8 @@ export async function order(request) {
 }
 
 /** Shows the state that a response has. @param {import("../types").Answer} answer */
-export function accept({ ok, body }) {
-  if (!ok || !(body?.serial > now.dev.serial)) return;
-  now.dev = body;
-  received = Date.now();
-  now.redraw();
+export function accept(answer) {
+  if (injected.accept(answer)) now.redraw();
 }
 
 /** @param {string} message */
@@ -141,11 +136,12 @@ export async function followLink(event) {
 }
 
 /**
- * Moves if the node was killed from elsewhere. A node that stops in order is not ready at the end.
- * The page then stays, because all nodes may be stopping.
+ * Moves if the node has left, or was killed from elsewhere. A node that stops in order is not ready
+ * at the end. The page then stays, because all nodes may be stopping.
  * @param {Snapshot} last
  */
 export async function onLost(last) {
   receive(last);
-  if (last.ready && (await ask("GET", "/livez")).problem?.code === "unreachable") move([now.own], "lost");
+  if (last.left) move([now.own], "left");
+  else if (last.ready && (await ask("GET", "/livez")).problem?.code === "unreachable") move([now.own], "lost");
 }

@@ -1,12 +1,29 @@
 /**
- * The row of buttons that inject faults into the selected node, or heal them.
+ * The buttons that inject faults into the selected node or heal them, and the bar that names the
+ * faults in the views without such buttons.
  */
 import { button, el, text } from "../dom.js";
+import { faults, subscribe } from "../injected.js";
+import { isAdmin } from "../session.js";
 import { amount, isCut, life, nodePicker, nodes, now, order, orderAndMove, select, selected } from "./control.js";
 
 const SLOW_MS = 200, CLOCK_MS = 90_000;
 
-export const healAll = () => button("Heal all", () => order({ do: "heal" }));
+const heal = () => order({ do: "heal" });
+
+export const healAll = () => button("Heal all", heal);
+
+export function createBar() {
+  const list = el("span", {});
+  const remedy = isAdmin() ? button("Heal the faults", heal) : el("small", {}, "Healing requires an admin token, or the command ", el("code", {}, "a3 dev heal"), ".");
+  const root = el("aside", { class: "injected", "aria-label": "Injected faults", hidden: true },
+    el("p", { role: "status" }, el("strong", {}, "Injected faults: "), list), remedy);
+  subscribe(() => {
+    root.hidden = !faults().length;
+    text(list, `${faults().join("; ")}.`);
+  });
+  return root;
+}
 
 export function create() {
   const picker = nodePicker({ "aria-label": "Selected node", onchange: ({ target }) => select(Number(target.value)) });

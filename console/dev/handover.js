@@ -10,7 +10,7 @@ import * as session from "../session.js";
 const PREFIX = "#moved/";
 /** Browsers refuse much longer addresses. */
 const LENGTH_MAX = 900_000;
-const REASONS = { kill: "was killed", pause: "was paused", setup: "is leaving the cluster", step: "is stopped by this step", lost: "stopped responding" };
+const REASONS = { kill: "was killed", pause: "was paused", setup: "is leaving the cluster", step: "is stopped by this step", lost: "stopped responding", left: "has left the cluster" };
 
 /** Functions that return the state of a form, by name. @type {Record<string, () => unknown>} */
 export const sources = {};

@@ -4,6 +4,7 @@
 import { el, empty } from "../dom.js";
 import { isAdmin } from "../session.js";
 import * as control from "./control.js";
+import { createBar } from "./faults.js";
 import { arrive } from "./handover.js";
 import * as learn from "./learn.js";
 import * as network from "./network.js";
@@ -30,6 +31,7 @@ export async function install(snapshot, mount) {
     document.querySelector("main").append(el("section", { role: "tabpanel", id: `view-${name}`, "aria-labelledby": `tab-${name}`, hidden: true }));
   }
   document.querySelector("main").append(control.toast, words.tip);
+  document.body.append(createBar());
   addEventListener("click", control.followLink);
   if (isAdmin()) words.load();
   mount(isAdmin() ? { timeline, learn, network } : { timeline: denied, learn: denied, network: denied });

@@ -74,6 +74,7 @@ const ASSETS: &[Asset] = assets! {
     "format.js": JS_CONTENT_TYPE;
     "ring.js": JS_CONTENT_TYPE;
     "cluster.js": JS_CONTENT_TYPE;
+    "change.js": JS_CONTENT_TYPE;
     "keys.js": JS_CONTENT_TYPE;
     "names.js": JS_CONTENT_TYPE;
     "folders.js": JS_CONTENT_TYPE;
@@ -84,6 +85,7 @@ const ASSETS: &[Asset] = assets! {
     "value.js": JS_CONTENT_TYPE;
     "healing.js": JS_CONTENT_TYPE;
     "convergence.js": JS_CONTENT_TYPE;
+    "injected.js": JS_CONTENT_TYPE;
     "events.js": JS_CONTENT_TYPE;
 };
 
@@ -202,9 +204,9 @@ mod tests {
     use super::*;
 
     /// Maximum size of all files together, uncompressed, in bytes.
-    const BYTES_MAX: usize = 135_000;
+    const BYTES_MAX: usize = 142_000;
     /// The same for the files of `a3 dev`.
-    const DEV_BYTES_MAX: usize = 84_000;
+    const DEV_BYTES_MAX: usize = 88_000;
 
     fn all_assets() -> impl Iterator<Item = &'static Asset> {
         ASSETS.iter().chain(DEV_ASSETS)
