@@ -34,6 +34,8 @@ pub struct MapRows {
     pub hints: BTreeMap<(NodeNum, Slot, Key), Hint>,
     pub results: BTreeMap<(Slot, ResultId), IdempotencyRecord>,
     pub floors: BTreeMap<Slot, SlotFloor>,
+    /// The time by which replies say whether a value is live.
+    pub now: Hlc,
     /// Maximum total size of all hints, counting keys and contents.
     pub hint_bytes_max: Option<u64>,
     /// A register keeps its own copy of a record only if the key and content fit in this many
@@ -83,7 +85,7 @@ impl MapRows {
 
         let stored = if damaged { None } else { row };
         let floor = if damaged { Floor::default() } else { floor.unwrap_or_default() };
-        let seen = stored.map(|r| RecordSummary::from_record(r, Hlc::ZERO));
+        let seen = stored.map(|r| RecordSummary::from_record(r, self.now));
         match (replica::decide_write(stored, &floor, record), seen) {
             (WriteRule::BelowFloor, _) => ReplicaReply::BelowFloor { floor },
             (WriteRule::Superseded | WriteRule::Conflict { replace: false }, Some(by)) => {
@@ -137,6 +139,10 @@ impl MapRows {
 }
 
 impl Rows for MapRows {
+    fn set_time(&mut self, now: Hlc) {
+        self.now = now;
+    }
+
     fn scan(&self, seed: TokenSeed, scan: &ScanRequest) -> ScanPage {
         let mut newest: BTreeMap<&Key, &Record> = self.records.iter().collect();
         for hint in self.hints.values() {
@@ -199,7 +205,7 @@ impl Rows for MapRows {
         match part {
             ReadPart::Record => ReplicaReply::Record { record: newest.cloned(), floor },
             ReadPart::Version | ReadPart::Confirmation(_) => ReplicaReply::Version {
-                seen: newest.map(|r| RecordSummary::from_record(r, Hlc::ZERO)),
+                seen: newest.map(|r| RecordSummary::from_record(r, self.now)),
                 floor,
             },
         }

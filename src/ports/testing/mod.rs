@@ -135,8 +135,6 @@ pub trait DiskAccess: Send + Sync + 'static {
         true
     }
 
-    fn set_time(&self, _: Hlc) {}
-
     fn set_aside(&self) {}
 
     /// Called when a record is stored by a slot transfer or an expiry, rather than by a request.

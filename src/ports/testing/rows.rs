@@ -15,6 +15,9 @@ use crate::{
 };
 
 pub trait Rows: Send {
+    /// Sets the time by which replies say whether a value is live.
+    fn set_time(&mut self, now: Hlc);
+
     /// Applies a batch in order, as one transaction, and returns a reply to each request.
     fn apply(&mut self, wall_ms: u64, batch: &[(Token, ReplicaRequest)]) -> Vec<ReplicaReply>;
 

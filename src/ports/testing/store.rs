@@ -56,7 +56,7 @@ impl<A: DiskAccess> RecordStore for ModelStore<A> {
     }
 
     fn set_time(&self, now: Hlc) {
-        self.0.set_time(now);
+        self.disk().lock().rows.set_time(now);
     }
 
     fn totals(&self) -> StoreTotals {

@@ -26,13 +26,20 @@ use a3_ports::testing::Rows;
 
 const INTACT: &str = "the test database should be intact";
 
-pub struct SqlRows(pub Engine);
+pub struct SqlRows {
+    pub engine: Engine,
+    now: Hlc,
+}
 
 impl SqlRows {
+    pub fn new(engine: Engine) -> Self {
+        Self { engine, now: Hlc::ZERO }
+    }
+
     /// Applies these changes as one transaction.
     pub fn change(&mut self, wall_ms: u64, changes: &[Mutation]) -> Vec<MutationOutcome> {
-        self.0
-            .apply(BatchTime { hlc: Hlc::ZERO, wall_ms }, changes)
+        self.engine
+            .apply(BatchTime { hlc: self.now, wall_ms }, changes)
             .expect("the batch should commit")
     }
 
@@ -46,6 +53,10 @@ impl SqlRows {
 }
 
 impl Rows for SqlRows {
+    fn set_time(&mut self, now: Hlc) {
+        self.now = now;
+    }
+
     fn apply(&mut self, wall_ms: u64, batch: &[(Token, ReplicaRequest)]) -> Vec<ReplicaReply> {
         let change =
             |(token, request): &(Token, ReplicaRequest)| to_mutation(*token, request.clone());
@@ -63,12 +74,13 @@ impl Rows for SqlRows {
     }
 
     fn read(&self, slot: Slot, key: &Key, part: ReadPart, hints: bool) -> ReplicaReply {
-        self.0.read(Hlc::ZERO, slot, key, part, hints)
+        self.engine.read(self.now, slot, key, part, hints)
     }
 
     fn hints(&self, target: NodeNum, after: Option<&(Slot, Key)>, limit: usize) -> Vec<Hint> {
         let loader = engine::unlimited_loader();
-        let page = scan_hints(&self.0.conn, &self.0.metrics, &loader, target, after, limit);
+        let page =
+            scan_hints(&self.engine.conn, &self.engine.metrics, &loader, target, after, limit);
         page.expect(INTACT).map(|page| page.hints).unwrap_or_default()
     }
 
@@ -81,7 +93,7 @@ impl Rows for SqlRows {
     }
 
     fn hint_totals(&self) -> Vec<(NodeNum, HintTotals)> {
-        self.0
+        self.engine
             .counters
             .hints()
             .by_target
@@ -91,21 +103,21 @@ impl Rows for SqlRows {
     }
 
     fn leaf_sums(&self, seed: TokenSeed, slot: Slot) -> Option<Vec<HashSum>> {
-        self.0.recount_due(seed);
-        self.0.leaf_sums(slot)
+        self.engine.recount_due(seed);
+        self.engine.leaf_sums(slot)
     }
 
     fn slot_sums(&self, seed: TokenSeed) -> Vec<Option<HashSum>> {
-        self.0.recount_due(seed);
-        self.0.slot_sums()
+        self.engine.recount_due(seed);
+        self.engine.slot_sums()
     }
 
     fn leaf_contents(&self, seed: TokenSeed, slot: Slot, leaves: &[Leaf]) -> LeafContents {
-        self.0.leaf_contents(seed, slot, leaves).expect(INTACT)
+        self.engine.leaf_contents(seed, slot, leaves).expect(INTACT)
     }
 
     fn slot(&self, seed: TokenSeed, slot: Slot) -> Vec<SlotEntry> {
-        let Engine { conn, metrics, floors, .. } = &self.0;
+        let Engine { conn, metrics, floors, .. } = &self.engine;
         let mut entries = Vec::new();
         let mut after = None;
         loop {
@@ -151,7 +163,7 @@ impl Rows for SqlRows {
     }
 
     fn any_due(&self, _: TokenSeed, now: Hlc) -> bool {
-        expiry::has_expired_values(&self.0.conn, &self.0.metrics, now).expect(INTACT)
+        expiry::has_expired_values(&self.engine.conn, &self.engine.metrics, now).expect(INTACT)
     }
 
     fn expire_due(&mut self, _: TokenSeed, now: Hlc, limit: usize) -> Vec<(Key, Record)> {
@@ -162,16 +174,16 @@ impl Rows for SqlRows {
     }
 
     fn scan(&self, seed: TokenSeed, scan: &ScanRequest) -> ScanPage {
-        let Engine { conn, metrics, counters, .. } = &self.0;
+        let Engine { conn, metrics, counters, .. } = &self.engine;
         scan::read_page(conn, metrics, Some(seed), &counters.hint_targets(), scan).expect(INTACT)
     }
 
     fn records(&self, keys: &[(Slot, Key)]) -> RecordPage {
-        self.0.records(keys).expect(INTACT)
+        self.engine.records(keys).expect(INTACT)
     }
 
     fn results(&self, slot: Slot, after: Option<ResultId>, limit: usize) -> Vec<StoredResult> {
-        self.0.result_log.read_page(&self.0.conn, slot, after, limit).expect(INTACT)
+        self.engine.result_log.read_page(&self.engine.conn, slot, after, limit).expect(INTACT)
     }
 
     fn merge_results(&mut self, slot: Slot, results: Vec<StoredResult>) {
@@ -179,7 +191,7 @@ impl Rows for SqlRows {
     }
 
     fn any_result_due(&self, now: Hlc) -> bool {
-        result_log::has_expired_results(&self.0.conn, now).expect(INTACT)
+        result_log::has_expired_results(&self.engine.conn, now).expect(INTACT)
     }
 
     fn expire_results(&mut self, now: Hlc) -> u64 {
@@ -187,7 +199,7 @@ impl Rows for SqlRows {
     }
 
     fn slot_floor(&self, slot: Slot) -> SlotFloor {
-        self.0.floors.get(slot)
+        self.engine.floors.get(slot)
     }
 
     fn raise_floors(&mut self, floors: &[(Slot, SlotFloor)]) {
@@ -195,29 +207,29 @@ impl Rows for SqlRows {
     }
 
     fn survey(&self, _: TokenSeed, slot: Slot) -> SlotSurvey {
-        self.0
+        self.engine
             .run_scan(SurveyScan::new(slot, self.slot_floor(slot).floor, None))
             .expect(INTACT)
             .survey
     }
 
     fn greatest_tombstone(&self, _: TokenSeed, slot: Slot, up_to: Hlc) -> Version {
-        self.0.run_scan(MaxTombstoneVersionScan::new(slot, up_to)).expect(INTACT).max_version
+        self.engine.run_scan(MaxTombstoneVersionScan::new(slot, up_to)).expect(INTACT).max_version
     }
 
     fn slots_with_hints(&self, up_to: Hlc) -> SlotSet {
-        self.0.run_scan(HintedSlotsScan::new(up_to)).expect(INTACT).hinted_slots
+        self.engine.run_scan(HintedSlotsScan::new(up_to)).expect(INTACT).hinted_slots
     }
 
     fn unsettled(&self, _: TokenSeed, slot: Slot) -> SealResult {
-        self.0
+        self.engine
             .run_scan(UnsettledRegisterScan::new(slot, self.slot_floor(slot)))
             .expect(INTACT)
             .result
     }
 
     fn purge(&mut self, seed: TokenSeed, drop: &DropRequest, age: RegisterRetention) -> DropResult {
-        let keys = self.0.run_scan(PurgeCandidateScan::new(*drop)).expect(INTACT).candidates;
+        let keys = self.engine.run_scan(PurgeCandidateScan::new(*drop)).expect(INTACT).candidates;
         match self.change(0, &[Mutation::Purge { seed, drop: *drop, age, keys }]).as_slice() {
             [MutationOutcome::Purged(dropped)] => *dropped,
             other => panic!("expected a purge result, got {other:?}"),

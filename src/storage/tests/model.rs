@@ -312,7 +312,7 @@ proptest! {
         let open = || {
             let path = dir.path().join("a3.db");
             let engine = Engine::open(&path, NodeNum(1), SyncMode::Normal, HINT_BYTES_MAX).unwrap();
-            SqlRows(engine.with_cache(1 << 20))
+            SqlRows::new(engine.with_cache(1 << 20))
         };
         let hint_bytes_max = Some(HINT_BYTES_MAX);
         let mut map =
@@ -344,7 +344,7 @@ proptest! {
             }
 
             prop_assert_eq!(observable_state(&sql), observable_state(&map));
-            check_tables(&map, &sql.0);
+            check_tables(&map, &sql.engine);
         }
     }
 }

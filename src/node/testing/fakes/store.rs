@@ -34,7 +34,6 @@ pub(crate) struct FakeStore {
     injected_error: Mutex<Option<StoreError>>,
     writes: AtomicU64,
     batches: Mutex<Vec<usize>>,
-    time: Mutex<Hlc>,
     is_set_aside: AtomicBool,
     stuck_since: Mutex<Option<Instant>>,
     stalled_until: Mutex<Option<Instant>>,
@@ -60,7 +59,6 @@ impl FakeStore {
             injected_error: Mutex::default(),
             writes: AtomicU64::default(),
             batches: Mutex::default(),
-            time: Mutex::default(),
             is_set_aside: AtomicBool::default(),
             stuck_since: Mutex::default(),
             stalled_until: Mutex::default(),
@@ -144,7 +142,7 @@ impl FakeStore {
 
     /// Returns the value most recently passed to `set_time`.
     pub(crate) fn time(&self) -> Hlc {
-        *self.time.lock()
+        self.disk().lock().rows.now
     }
 
     pub(crate) fn is_set_aside(&self) -> bool {
@@ -194,10 +192,6 @@ impl DiskAccess for FakeStore {
     fn vitals(&self) -> StorageHealth {
         let commit_delay = self.stuck_since.lock().map(|since| since.elapsed()).unwrap_or_default();
         StorageHealth { commit_delay, ..StorageHealth::default() }
-    }
-
-    fn set_time(&self, now: Hlc) {
-        *self.time.lock() = now;
     }
 
     fn set_aside(&self) {

@@ -100,14 +100,14 @@ fn scrub_finds_the_damage_of_a_cached_row_and_removes_it_from_the_cache() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("a3.db");
     let engine = Engine::open(&path, NodeNum(1), SyncMode::Normal, 0).unwrap();
-    let mut rows = testing::SqlRows(engine.with_cache(1 << 20));
+    let mut rows = testing::SqlRows::new(engine.with_cache(1 << 20));
     let k = key("k");
     let token = k.token(seed());
     let value = |rows: &dyn Rows| value_of(rows.read(token.slot(), &k, ReadPart::Record, false));
     rows.apply(0, &[(token, write("k", 1, "v"))]);
     assert_eq!(value(&rows), Some("v".into()));
 
-    assert_eq!(rows.0.conn.execute("UPDATE records SET value = x'77'", []), Ok(1));
+    assert_eq!(rows.engine.conn.execute("UPDATE records SET value = x'77'", []), Ok(1));
     assert_eq!(value(&rows), Some("v".into()));
     let leaf = a3_types::Leaf::from_token(token);
     assert_eq!(rows.leaf_contents(seed(), token.slot(), &[leaf]).damaged, [key("k")]);
