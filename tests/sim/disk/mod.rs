@@ -55,7 +55,7 @@ fn blank(node: NodeNum, sql: bool, random: &SimRng) -> Content {
     let engine = || Engine::open(Path::new(":memory:"), node, SyncMode::Normal, 1 << 30).unwrap();
     let rows: Box<dyn RollbackRows> = if sql {
         // The log is small, so that a run also overflows into the sorted table.
-        Box::new(SqlRows(engine().with_cache(1 << 20).with_result_log(8)))
+        Box::new(SqlRows::new(engine().with_cache(1 << 20).with_result_log(8)))
     } else {
         Box::new(MapRows::default())
     };

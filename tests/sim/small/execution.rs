@@ -9,7 +9,7 @@ use a3_types::{DiskFault, Key, Level, NodeNum, TokenSeed};
 use futures_util::future::{join, join_all};
 use tokio::time::sleep;
 
-use super::plan::{Fault, Plan, PlannedRequest, Round, VALUES, Verb};
+use super::plan::{Fault, Plan, PlannedRequest, Round, TTL_MS, VALUES, Verb};
 use crate::clients::{send_recorded, ttl};
 use crate::healing::is_serving;
 use crate::history::{Action, Conditional, Operation, Precondition, Request, Response};
@@ -19,8 +19,6 @@ use crate::world::{Machine, World};
 
 /// The pause after each round, in which the messages that are on time arrive.
 const ROUND_PAUSE: Duration = Duration::from_millis(5);
-/// Long enough for one or two more requests to see the value.
-const TTL_MS: u64 = 30;
 
 /// Starts the cluster, runs all rounds, and clears the faults.
 pub(super) async fn execute(

@@ -11,6 +11,9 @@ pub(super) const VALUES: [&str; 12] = [
     "cyan",
 ];
 
+/// Long enough for one or two more requests to see the value.
+pub(super) const TTL_MS: u64 = 30;
+
 /// After this long without faults, every replica must have every acknowledged write.
 pub(super) const REPAIR_MS: u64 = 45_000;
 

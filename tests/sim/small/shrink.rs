@@ -2,7 +2,7 @@
 
 use a3_protocol::faults::MessageFate;
 
-use super::counterexample::{Counterexample, try_plan};
+use super::counterexample::{AVAILABILITY, Counterexample, try_plan};
 use super::plan::{Fault, Plan, PlannedRequest, Round, Verb};
 use crate::runner::{TERMINATION, find_first};
 
@@ -39,9 +39,15 @@ pub(super) fn shrink(mut best: Counterexample) -> Counterexample {
 fn first_improvement(best: &Counterexample, plans: &[Plan]) -> Option<Counterexample> {
     let improvement = find_first(0..plans.len() as u64, |index| {
         let found = try_plan(plans[index as usize].clone())?;
-        (complexity(&found) < complexity(best)).then_some(found)
+        // An edit can move a request to an isolated node, where even correct code must fail it.
+        let is_new_outage = is_outage(&found) && !is_outage(best);
+        (complexity(&found) < complexity(best) && !is_new_outage).then_some(found)
     });
     improvement.map(|(_, found)| found)
+}
+
+fn is_outage(found: &Counterexample) -> bool {
+    found.violation.guarantee == Some(AVAILABILITY)
 }
 
 /// Measures how hard a counterexample is to follow. Earlier entries matter more.
