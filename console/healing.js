@@ -36,13 +36,15 @@ function repairs() {
   parts.operations = el("ul", { class: "operations" });
   parts.noRepair = empty("No repair since this node started", "Nodes compare and repair their copies in the background. A repair does it now.");
   parts.begun = el("p", { role: "status" });
-  const begin = dryRun => async () => {
-    const answer = await api.repair(dryRun);
-    text(parts.begun, answer.ok ? "" : `${answer.problem.title}: ${answer.problem.detail}`);
-  };
+  const begin = dryRun => () => api.repair(dryRun).then(showProblem);
   return panel("Repairs", [
     el("div", { class: "row" }, button("Repair now", begin(false), { class: "primary" }), button("Count differences", begin(true))),
     parts.begun, parts.noRepair, parts.operations]);
+}
+
+/** @param {import("./types").Answer} answer */
+function showProblem({ problem }) {
+  text(parts.begun, problem ? `${problem.title}: ${problem.detail}` : "");
 }
 
 /** @param {Operation} operation */
@@ -52,9 +54,11 @@ function line(operation) {
     el("div", { class: "head" }, el("strong", {}, what), el("small", {}, "started ", moment(operation.started_ms)), el("span", { class: "is" })),
     el("progress", { max: 1, "aria-label": `${what}: progress` }),
     el("p", { class: "quiet" }),
-    button("Abort", event => {
-      event.target.disabled = true;
-      api.abort(operation.id);
+    button("Abort", async ({ target }) => {
+      target.disabled = true;
+      const answer = await api.abort(operation.id);
+      target.disabled = answer.ok;
+      showProblem(answer);
     }));
 }
 

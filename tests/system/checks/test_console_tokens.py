@@ -3,6 +3,7 @@
 import contextlib
 import json
 import urllib.parse
+import urllib.request
 from collections.abc import Iterator
 
 import pytest
@@ -164,6 +165,52 @@ def test_missing_rights() -> None:
         go(page, "healing")
         page.get_by_role("button", name="Repair now").click()
         page.get_by_text("requires the admin permission").wait_for()
+
+
+def test_refused_abort() -> None:
+    """A refused abort says why, and leaves its button usable."""
+    with secured() as (node, browser):
+        token = new_token(node, "guest", read=["pub/"])
+        assert node.ask("POST", "/repair").ok
+        headers = {"Accept": "text/event-stream", "Authorization": f"Bearer {token}"}
+        with urllib.request.urlopen(urllib.request.Request(f"{node.url}/cluster/events", headers=headers), timeout=30) as stream:
+            snapshot = json.loads(next(line for line in stream if line.startswith(b"data: ")).removeprefix(b"data: "))
+        # The repair of a single node finishes at once.
+        snapshot["operations"][0]["state"] = "running"
+        page = browser.page()
+        page.goto(f"{node.url}/#healing")
+        page.locator("#token").fill(token)
+        page.route("**/cluster/events", lambda route: route.fulfill(body=f"event: cluster\ndata: {json.dumps(snapshot)}\n\n"))
+        page.keyboard.press("Enter")
+
+        page.get_by_role("button", name="Abort").click()
+
+        page.get_by_text("requires the admin permission").wait_for()
+        assert page.get_by_role("button", name="Abort").is_enabled()
+
+
+def test_move() -> None:
+    """A page that moves leaves no token behind, and shows its draft after the sign-in at the next node."""
+    with dev_cluster("--secure", "--nodes", "2") as cluster, browsing() as browser:
+        admin = (cluster.directory / "admin.token").read_text().strip()
+        first = f"http://127.0.0.1:{cluster.port}/#keys"
+        page = browser.page()
+        page.goto(first)
+        sign_in(page, admin)
+        page.locator("#tab-learn").wait_for()
+        page.get_by_role("button", name="New key").click()
+        page.locator("#value").fill("typed")
+
+        cluster.dev("kill", "1")
+
+        sign_in(page, admin)
+        page.locator("#value").wait_for()
+        assert page.locator("#value").input_value() == "typed"
+
+        page.get_by_role("button", name="Cancel").click()
+        cluster.dev("start", "1")
+        page.goto(first)
+        assert_forgotten(page, admin)
 
 
 def test_dev_reader() -> None:
