@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 use serde::Serialize;
 
 use crate::http::{ProblemKind, problem_kinds};
-use crate::toolkit::output::markup::without_links;
+use crate::toolkit::output::screen::without_links;
 
 const GLOSSARY_MARKDOWN: &str = include_str!("../../docs/words.md");
 

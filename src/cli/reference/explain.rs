@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use crate::http::{ProblemKind, problem_kinds};
 use crate::toolkit::CliError;
 use crate::toolkit::glossary::{self, GlossaryEntry, find_problem, normalize};
-use crate::toolkit::output::markup::Screen;
+use crate::toolkit::output::screen::Screen;
 use crate::toolkit::output::{self, Output};
 
 /// Explain an error code or a term such as quorum.

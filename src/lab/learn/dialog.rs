@@ -14,7 +14,7 @@ use crate::lab::lessons::lesson::{Challenge, Lesson, LessonCommand, LessonQuesti
 use crate::lab::lessons::runner::{CommandResult, LessonRunner};
 use crate::lab::lessons::setup::{REQUIREMENTS, SetupChange, join_phrases};
 use crate::toolkit::glossary::normalize;
-use crate::toolkit::output::markup::{Markup, Screen, spans_of_kind};
+use crate::toolkit::output::screen::{Markup, Screen, spans_of_kind};
 use crate::toolkit::output::terminal::TerminalSize;
 use crate::toolkit::{CliError, output};
 

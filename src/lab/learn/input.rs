@@ -9,7 +9,7 @@ use rustyline::error::ReadlineError;
 use rustyline::{Config, DefaultEditor};
 use tokio::sync::oneshot;
 
-use crate::toolkit::output::markup::Screen;
+use crate::toolkit::output::screen::Screen;
 use crate::toolkit::{CliError, output};
 
 /// The maximum length of a line that the learner types, in bytes.

@@ -23,7 +23,7 @@ use super::session::{DevSession, SessionOptions};
 use crate::system::StopSignals;
 use crate::toolkit::client::block_on;
 use crate::toolkit::client::host::DEFAULT_ADDRESS;
-use crate::toolkit::output::markup::Screen;
+use crate::toolkit::output::screen::Screen;
 use crate::toolkit::output::shell::{quoted_path, shell_quote};
 use crate::toolkit::{CliError, output};
 use dialog::{Dialog, LearnerCommand, LearnerProgress};

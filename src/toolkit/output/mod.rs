@@ -1,8 +1,8 @@
 //! Command output as tables, JSON or raw bytes, and confirmation prompts.
 
-pub(crate) mod markup;
 pub(crate) mod part_file;
 pub(crate) mod progress;
+pub(crate) mod screen;
 pub(crate) mod shell;
 pub(crate) mod terminal;
 

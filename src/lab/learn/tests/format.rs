@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use crate::lab::lessons::lesson::{
     Lesson, LessonCommand, LessonQuestion, LessonStep, OutputCheck, parse,
 };
-use crate::toolkit::output::markup::Screen;
+use crate::toolkit::output::screen::Screen;
 
 #[test]
 fn example_in_the_docs_parses_as_a_complete_lesson() {

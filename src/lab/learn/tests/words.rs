@@ -6,7 +6,7 @@ use crate::lab::lessons::lesson::built_in;
 use crate::toolkit::error::{EXPLAIN_TOPICS, UNKNOWN_OUTCOME_TOPIC};
 use crate::toolkit::glossary::find_problem;
 use crate::toolkit::glossary::{find, glossary_entries};
-use crate::toolkit::output::markup::{Markup, spans_of_kind};
+use crate::toolkit::output::screen::{Markup, spans_of_kind};
 
 #[test]
 fn marked_words_are_in_the_glossary() {

@@ -85,7 +85,7 @@ fn error<T>(line: usize, reason: impl Into<String>) -> Result<T, LessonError> {
     Err(LessonError { line, reason: reason.into() })
 }
 
-/// A parsed lesson. Its prose uses the inline markup of [`crate::toolkit::output::markup`].
+/// A parsed lesson. Its prose uses the inline markup of [`crate::toolkit::output::screen`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub(crate) struct Lesson {
     /// The number before the title, if the heading has one.

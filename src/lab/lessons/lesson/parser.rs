@@ -11,7 +11,7 @@ use super::{
 };
 use crate::lab::lessons::goal::GoalCheck;
 use crate::toolkit::glossary;
-use crate::toolkit::output::markup::{Markup, spans_of_kind, without_links};
+use crate::toolkit::output::screen::{Markup, spans_of_kind, without_links};
 
 /// A question has at most nine options, so that a single digit can select one.
 const OPTIONS_MAX: usize = 9;
