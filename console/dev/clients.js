@@ -8,14 +8,22 @@ import { attribute, button, el, follow, panel, replace, svg, table, text } from 
 import { count, duration, listed, say } from "../format.js";
 import { now, order } from "./control.js";
 import { needed } from "./setup.js";
-import { inline, term } from "./words.js";
+import { term } from "./words.js";
 
 /** The time span of the chart. */
 const SECONDS = 60;
 /** A node counts as refusing for this many milliseconds after its last refusal, and a turn of the keys. */
 const RECENT_MS = 1_600;
-const WAYS = { one: "*one*", quorum: "*quorum*", linearizable: "*linearizable*", conditional: "quorum with a *condition*", add: "add" };
-const TWO_COPIES = "This cluster keeps two copies of each key. If a node fails, plain reads and writes continue. However, *linearizable*, a *condition* and add need both copies, so they fail for the keys of that node. ";
+/** Makes the heading of each way's row. */
+const WAYS = {
+  one: () => [term("one")],
+  quorum: () => [term("quorum")],
+  linearizable: () => [term("linearizable")],
+  conditional: () => ["quorum with a ", term("condition")],
+  add: () => ["add"],
+};
+const twoCopies = () => ["This cluster keeps two copies of each key. If a node fails, plain reads and writes continue. However, ",
+  term("linearizable"), ", a ", term("condition"), " and add need both copies, so they fail for the keys of that node. "];
 const CASES = {
   refused: ["refusal", "The node returned an error, or did not respond in time. If the outcome of a write is unknown, it may have been applied."],
   old: ["stale read", "The read began after the write was acknowledged, and still returned an older value."],
@@ -45,7 +53,7 @@ export function create() {
     const wasRunning = now.dev.load?.running;
     parts.restarts = (await order({ do: "setup" })).ok && wasRunning;
   });
-  parts.two = el("p", { class: "hint" }, ...inline(TWO_COPIES), parts.three, (parts.how = el("span", { role: "status" })));
+  parts.two = el("p", { class: "hint" }, ...twoCopies(), parts.three, (parts.how = el("span", { role: "status" })));
   const all = panel("Clients at work", [parts.all, parts.two], parts.toggle);
   parts.toggle.before(about);
   return all;
@@ -88,7 +96,7 @@ function labels(marks) {
 
 /** @param {Way} way */
 function line({ way }) {
-  return el("tr", {}, el("th", { scope: "row" }, ...inline(WAYS[way])), el("td", { class: "now" }), el("td", { class: "number latency", "data-label": "Latency" }),
+  return el("tr", {}, el("th", { scope: "row" }, ...WAYS[way]()), el("td", { class: "now" }), el("td", { class: "number latency", "data-label": "Latency" }),
     ...Object.keys(CASES).map(kind => el("td", { class: "number", "data-label": `${CASES[kind][0]}s` }, button("", () => showCase(way, kind), { class: `link ${kind}`, title: `Show the last ${CASES[kind][0]}` }), el("small", {}))),
     el("td", {}, svg("svg", { viewBox: `0 0 ${SECONDS} 1`, preserveAspectRatio: "none", "aria-hidden": "true" }, ...["answered", "old", "refused", "fault"].map(kind => svg("path", { class: kind })))));
 }
@@ -124,7 +132,7 @@ function showCase(name, kind) {
   const [first, second] = all.filter(one => one.kind === "read").map(one => one.value);
   const race = kind === "lost" && Number.isInteger(first) && first === second ? `Both reads returned ${first}. ` : "";
   replace(parts.case,
-    el("div", { class: "head" }, el("h3", {}, `The last ${CASES[kind][0]} at ${WAYS[name].replaceAll("*", "")}`), button("Close", () => replace(parts.case), { class: "link" })),
+    el("div", { class: "head" }, el("h3", {}, `The last ${CASES[kind][0]} at ${el("span", {}, ...WAYS[name]()).textContent}`), button("Close", () => replace(parts.case), { class: "link" })),
     el("p", {}, all.length ? race + CASES[kind][1] : "The clients have no example of it yet."),
     ...all.map(one => el("div", { class: "operation" }, el("span", {}, one.text),
       svg("svg", { "aria-hidden": "true" }, svg("rect", { x: share(one.begin_ms - begin), width: share(one.end_ms - one.begin_ms + span / 99), height: 12, rx: 3 })),

@@ -4,12 +4,12 @@
 import { ask } from "../api.js";
 import { condition } from "../cluster.js";
 import { attribute, button, el, follow, replace, text } from "../dom.js";
-import { counted, say } from "../format.js";
+import { count, say } from "../format.js";
 import * as clients from "./clients.js";
 import { accept, address, isCut, life, nodes, now, order, receive } from "./control.js";
 import * as faults from "./faults.js";
 import * as picture from "./picture.js";
-import { inline } from "./words.js";
+import { term } from "./words.js";
 
 /** The clients' figures change twice a second, so they are also fetched between two snapshots. */
 const BETWEEN_MS = 500;
@@ -56,12 +56,18 @@ function refresh(node, row) {
   const member = now.snapshot.cluster?.members.find(({ id }) => id === `n${row.node}`);
   const [kind, word] = member ? condition(member) : ["quiet", "not a member"];
   say(is, kind, word);
-  const said = [surprise(row, kind), member?.hints_owed && `${counted(member.hints_owed, "*hint* is", "*hints* are")} waiting for it.`].filter(Boolean).join(" ");
-  if (note.dataset.said !== said) replace(note, ...inline(said, { hints: "hint" }));
+  const difference = surprise(row, kind), owed = member?.hints_owed ?? 0, said = `${difference} ${owed}`;
+  if (note.dataset.said !== said) replace(note, difference, ...(owed ? waitingHints(owed) : []));
   note.dataset.said = said;
   const isOther = row.node !== now.own;
   text(link, !isOther ? "this node" : life(row) === "running" ? "Open its view" : "");
   attribute(link, "href", isOther && life(row) === "running" && address(row));
+}
+
+/** @param {number} owed */
+function waitingHints(owed) {
+  const [noun, verb] = owed === 1 ? ["hint", "is"] : ["hints", "are"];
+  return [` ${count(owed)} `, term(noun, "hint"), ` ${verb} waiting for it.`];
 }
 
 /** Explains where this node's view differs from the truth. */
