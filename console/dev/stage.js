@@ -12,6 +12,8 @@ const SCALE_MIN = 0.84, SCALE_MAX = 1.3;
 const RESERVED = 155;
 /** In the picture's units: the width of the names, and the cursor's distance from the edges. */
 const NAMES = 64, MARGIN = 110;
+/** The space for a value below a name. */
+const HELD_WIDTH_MAX = 48;
 /** A request counts as visible if this much of its box is. */
 const BOX_VISIBLE_MIN = 40;
 /** The height of a line of notes, and the space that notes keep so that the buttons below rarely move. */
@@ -30,14 +32,18 @@ function parse(source) {
   return new DOMParser().parseFromString(markup?.createHTML(rest) ?? rest, "image/svg+xml").documentElement;
 }
 
-/** What a disk holds after an event, short enough to fit below its name. @param {TimelineEvent} event */
-function held({ version, tombstone, value, rank }) {
+/**
+ * What a disk holds after an event, short enough to fit below its name.
+ * @param {TimelineEvent} event @param {boolean} isOverdue whether the value's deadline has passed
+ */
+function held({ version, tombstone, expired, value, rank }, isOverdue) {
   if (!version) return "";
+  if (expired || isOverdue) return "expired";
   return tombstone ? "deleted" : value?.length <= 6 ? `${value} v${rank}` : `v${rank}`;
 }
 
 export class Stage {
-  /** The drawn events, in order. @type {(TimelineEvent & { index: number, x: number, y: number })[]} */
+  /** The drawn events, in order. @type {(TimelineEvent & { index: number, x: number, y: number, deadline: number })[]} */
   #marks = [];
   #scale = 1;
   #veil = svg("rect", { class: "veil", x: 10, width: "100%", height: "100%" });
@@ -71,8 +77,8 @@ export class Stage {
   /** @param {string} source the picture @param {TimelineEvent[]} events */
   load(source, events) {
     const picture = parse(source), { top, bottom } = picture.dataset, { width, height } = picture.viewBox.baseVal;
-    this.#marks = [...picture.querySelectorAll("[data-event]")].map(({ dataset: { event, x }, lastChild: spot }) =>
-      ({ ...events[event], index: Number(event), x: Number(x), y: Number(spot.getAttribute("cy")) }));
+    this.#marks = [...picture.querySelectorAll("[data-event]")].map(({ dataset: { event, x, deadline = Infinity }, lastChild: spot }) =>
+      ({ ...events[event], index: Number(event), x: Number(x), y: Number(spot.getAttribute("cy")), deadline: Number(deadline) }));
     this.#notes = [...picture.querySelectorAll("[data-boxes]")].map(part => ({ part, boxes: JSON.parse(part.dataset.boxes) }));
     // The panel has a heading of its own, so the picture's title is cropped.
     attribute(picture, "viewBox", `0 ${top} ${width} ${height - top}`);
@@ -104,11 +110,29 @@ export class Stage {
     const left = this.root.scrollLeft / this.#scale, { x, width } = this.#legend.getBBox();
     attribute(this.#values.parentNode, "transform", `translate(${left})`);
     attribute(this.#legend, "transform", `translate(${Math.min(left, this.root.firstChild.viewBox.baseVal.width - x - width)})`);
-    // Once the label of a band has scrolled away, only its color would tell the value.
-    const passed = this.#marks.filter(mark => mark.x < left + NAMES && ["stored", "gap", "left"].includes(mark.kind));
-    const known = passed.slice(passed.findLastIndex(mark => !mark.node) + 1);
-    replace(this.#values, ...[...new Map(known.map(mark => [mark.y, mark]))].map(([y, mark]) => svg("text", { x: 12, y: y + 20 }, held(mark))));
-    this.#showNotes(left + NAMES, left + this.root.clientWidth / this.#scale);
+    const right = left + this.root.clientWidth / this.#scale;
+    this.#showValues(left + NAMES, right);
+    this.#showNotes(left + NAMES, right);
+  }
+
+  /**
+   * Once the label of a band has scrolled away, only its color would tell the value, so the value
+   * moves below the node's name. There it seems to describe the whole lane, which therefore must
+   * not change within this range.
+   * @param {number} left @param {number} right
+   */
+  #showValues(left, right) {
+    const changes = this.#marks.filter(mark => mark.x < right && ["stored", "gap", "left"].includes(mark.kind));
+    const known = changes.slice(changes.findLastIndex(mark => !mark.node) + 1);
+    const latest = [...new Map(known.map(mark => [mark.y, mark])).values()];
+    const steady = latest.filter(({ x, deadline }) => x < left && (deadline <= left || deadline >= right));
+    replace(this.#values, ...steady.map(mark => svg("text", { x: 12, y: mark.y + 20 }, held(mark, mark.deadline <= left))));
+
+    for (const label of this.#values.children) {
+      if (label.getComputedTextLength() <= HELD_WIDTH_MAX) continue;
+      attribute(label, "textLength", HELD_WIDTH_MAX);
+      attribute(label, "lengthAdjust", "spacingAndGlyphs");
+    }
   }
 
   /** Hides the notes of requests outside this range, which would seem to be about the visible ones. @param {number} left @param {number} right */

@@ -95,10 +95,11 @@ impl Figure<'_> {
         let y = self.band_y(&event.node);
 
         let hover_target = format!(r#"<circle cx="{x:.1}" cy="{y}" r="9" fill-opacity="0"/>"#);
-        let text = escape(&event.text);
-        let group = format!(
-            r#"<g data-event="{source}" data-x="{x:.1}"><title>{text}</title>{hover_target}</g>"#
-        );
+        let mut data = format!(r#"data-event="{source}" data-x="{x:.1}""#);
+        if let Some(deadline) = self.geometry.deadline_x.get(&index) {
+            data += &format!(r#" data-deadline="{deadline:.1}""#);
+        }
+        let group = format!("<g {data}><title>{}</title>{hover_target}</g>", escape(&event.text));
         self.canvas.push_markup(Layer::Front, &group);
     }
 }
