@@ -159,23 +159,26 @@ export interface Way {
 
 export interface ClientOperation { node: number; kind: "read" | "write"; value: number | null; begin_ms: number; end_ms: number; text: string }
 
-/** Texts have paragraphs, `code` and *words of the glossary*. `words` has the glossary's entry for each of these. */
+/** Parsed CommonMark: either blocks, or the contents of one line. Only a link has a `url`, and only a list a `start`. */
+export type Prose = (string | { markup: string; children: Prose; url?: string; start?: number | null })[];
+
+/** `words` has the glossary's entry for each emphasized word that has one. */
 export interface Lesson {
   number: number;
   title: string;
   words: Record<string, string>;
   steps: Step[];
-  end: string;
+  end: Prose;
   key: string | null;
   own: boolean;
-  challenge: { goal: string; hints: string[] } | null;
+  challenge: { goal: Prose; hints: Prose[] } | null;
 }
 
 export interface Step {
-  text: string;
-  question: { text: string; options: string[]; answer: number } | null;
+  text: Prose;
+  question: { text: Prose; options: Prose[]; answer: number } | null;
   commands: { line: string }[];
-  why: string;
+  why: Prose;
 }
 
 /** A step within a run of a lesson. */
@@ -187,15 +190,15 @@ export interface StepRun {
   running: boolean;
   guess: number | null;
   restarted_n1: boolean;
-  result: { passed: boolean; commands: CommandRun[]; verdict: string | null } | null;
+  result: { passed: boolean; commands: CommandRun[]; verdict: Prose | null } | null;
   since_ms: number | null;
   renamed: Lesson | null;
   error: string | null;
 }
 
-export interface CommandRun { output: string; missing: string | null; earlier: { output: string; tries: number }[]; elapsed_ms: number }
+export interface CommandRun { output: string; missing: string | null; missing_line: number; earlier: { output: string; tries: number }[]; elapsed_ms: number }
 
-export interface Word { word: string; text: string; also: string[]; dynamo: string | null }
+export interface Word { word: string; text: Prose; also: string[]; dynamo: string | null }
 
 /** An event of a key's timeline. docs/timeline.md lists all fields. */
 export interface TimelineEvent {
@@ -207,6 +210,7 @@ export interface TimelineEvent {
   follows?: number;
   value: string | null;
   tombstone?: boolean;
+  expired?: boolean;
   version: string | null;
   rank?: number;
   anomaly?: "stale-read" | "lost-write";

@@ -122,13 +122,40 @@ fn challenges_reject_an_empty_and_a_nearly_right_attempt() {
 }
 
 #[test]
+fn lost_write_is_not_accepted_if_the_winner_has_the_same_value() {
+    let mut learner = Learner::start(&["19"], "");
+    learner.type_in(
+        "\ncheck\na3 dev cut 3; a3 dev clock 3 -90s; a3 put color green\ncheck\n\
+         a3 put color green --host n3 --consistency one\ncheck\nquit\n",
+    );
+    let (_, output) = learner.finish();
+
+    let words = output.split_whitespace().collect::<Vec<_>>().join(" ");
+    for missing in ["you have not written the key", "the second is missing", "the same value"] {
+        assert!(words.contains(missing), "no {missing:?}:\n{output}");
+    }
+    assert!(!words.contains("Solved"), "{output}");
+}
+
+#[test]
 fn failed_check_names_its_line_and_shows_the_output() {
     let lesson = "\u{feff}# Mine\r\n\r\n    $ V=blue\r\n    $ echo $V\r\n    > green\r\n";
     let (code, output) = Learner::start(&["--check", "lesson.md"], lesson).finish();
 
     assert_eq!(code, Some(1), "{output}");
     assert!(output.contains("FAILED  Mine\n\n$ V=blue\n$ echo $V\nblue\n"), "{output}");
-    assert!(output.ends_with("lesson.md:4: the output does not contain \"green\"\n"), "{output}");
+    assert!(output.ends_with("lesson.md:5: the output does not contain \"green\"\n"), "{output}");
+}
+
+#[test]
+fn dialog_formats_the_prose_and_names_the_line_of_a_failed_check() {
+    let lesson = "# Mine\n## Goals\n1. **2** * 3 * 4\n\n    $ echo blue\n    > green\n";
+    let mut learner = Learner::start(&["lesson.md"], lesson);
+    learner.type_in("\nquit\n");
+    let (_, output) = learner.finish();
+
+    assert!(output.contains("\nGoals\n-----\n\n1. 2 * 3 * 4\n"), "{output}");
+    assert!(output.contains("The lesson expects `green` on line 6."), "{output}");
 }
 
 #[test]

@@ -12,7 +12,7 @@ import { move, now, order, receive, send, warn } from "./control.js";
 import * as picture from "./picture.js";
 import { Player } from "./player.js";
 import * as setup from "./setup.js";
-import { inline } from "./words.js";
+import { prose } from "./words.js";
 import { Workbench } from "./workbench.js";
 
 const POLL_MS = 300;
@@ -201,31 +201,37 @@ function contents() {
   const groups = [
     ["Lessons", "Guess first, then see what happens. Each lesson takes about three minutes on this cluster, and starts by healing all faults.", lessons.filter(one => !one.own && !one.challenge)],
     ["Challenges", "Send requests and inject faults until the timeline proves that you have reached the goal.", lessons.filter(one => !one.own && one.challenge)],
-    ["Your own lessons", "To add one, start the cluster with `a3 dev --lesson FILE`.", lessons.filter(one => one.own)],
+    ["Your own lessons", ["To add one, start the cluster with ", el("code", {}, "a3 dev --lesson FILE"), "."], lessons.filter(one => one.own)],
   ];
   const link = ({ number, title }) => el("li", {}, el("a", { class: "panel", href: `#learn/${number}` }, el("b", {}, number), title));
-  return el("div", {}, ...groups.flatMap(([title, about, all]) => [el("h2", {}, title), el("p", { class: "said" }, ...inline(about)), el("ol", { class: "lessons" }, ...all.map(link))]));
+  return el("div", {}, ...groups.flatMap(([title, about, all]) => [el("h2", {}, title), el("p", { class: "said" }, ...[about].flat()), el("ol", { class: "lessons" }, ...all.map(link))]));
 }
 
-const marked = line => inline(line, current().words);
-const paragraphs = all => all.split("\n\n").filter(Boolean).map(line => el("p", {}, ...marked(line)));
+const marked = nodes => prose(nodes, current().words);
+const blocks = nodes => nodes.length > 0 && el("div", { class: "prose" }, ...marked(nodes));
+/** Terms and links are left as text, because a button must not contain other controls. */
+function buttonText(nodes) {
+  const line = el("span", {}, ...prose(nodes));
+  for (const part of line.querySelectorAll("a, em")) part.replaceWith(...part.childNodes);
+  return line;
+}
 const restart = () => button("Start again", startAgain, { class: "link" });
 const restartNote = run => run?.restarted_n1 && el("p", { class: "quiet" }, "The lesson is over, so n1 was started again. It serves the console's usual address.");
 
 /** The goal of a challenge, its hints, and the verdict of its check. @param {Lesson} lesson @param {StepRun} [run] */
 function goal(lesson, run) {
   const { hints } = lesson.challenge, passed = run?.result?.passed, [label, action] = onward(lesson, run);
-  const hint = (line, index) => el("p", { class: "hint" }, el("strong", {}, `Hint ${index + 1} of ${hints.length}: `), ...marked(line));
+  const hint = (nodes, index) => el("div", { class: "hint" }, el("strong", {}, `Hint ${index + 1} of ${hints.length}`), blocks(nodes));
   const revealed = el("div", { class: "result", "aria-live": "polite" }, ...hints.slice(0, attempt.hints).map(hint));
   const reveal = ({ target }) => {
     revealed.append(hint(hints[attempt.hints], attempt.hints++));
     target.disabled = attempt.hints === hints.length;
     if (target.disabled) target.previousSibling.focus();
   };
-  return el("section", { class: "panel slide" }, ...paragraphs(lesson.challenge.goal), !passed && revealed,
+  return el("section", { class: "panel slide" }, blocks(lesson.challenge.goal), !passed && revealed,
     el("div", { class: "result", role: "status" },
-      run && el("p", { class: "verdict" }, passed ? state("ok", "Check passed.") : state("warn", "The last check failed."), " ", ...marked(run.error ?? run.result.verdict)),
-      ...(passed ? paragraphs(lesson.end) : []),
+      run && el("p", { class: "verdict" }, passed ? state("ok", "Check passed.") : state("warn", "The last check failed."), " ", ...marked(run.error ? [run.error] : run.result.verdict)),
+      passed && blocks(lesson.end),
       restartNote(run)),
     el("div", { class: "row" }, button(label, action, { class: "primary", disabled: !action }),
       !passed && button("Hint", reveal, { disabled: attempt.hints === hints.length }), restart()));
@@ -235,19 +241,25 @@ function goal(lesson, run) {
 function slide(lesson, run) {
   const step = lesson.steps[at.step], { question } = step, passed = run?.result?.passed, isLast = at.step + 1 === lesson.steps.length && !lesson.challenge;
   const guessed = started()?.guess ?? at.guess;
-  const option = (line, guess) => el("button", { type: "button", class: passed && guess === question.answer && "right", "aria-pressed": String(guess === guessed), disabled: !!started(), onclick: () => change({ guess }) }, ...marked(line).map(part => (part.matches?.(".term") ? part.textContent : part)));
+  const option = (line, guess) => el("button", { type: "button", class: passed && guess === question.answer && "right", "aria-pressed": String(guess === guessed), disabled: !!started(), onclick: () => change({ guess }) }, buttonText(line));
   const mustGuess = question && guessed < 0 && !started(), [label, action] = onward(lesson, run);
-  return el("section", { class: "panel slide" }, ...paragraphs(step.text),
+  return el("section", { class: "panel slide" }, blocks(step.text),
     question && el("div", { class: "guess", role: "group", "aria-label": "Your guess" }, el("h3", {}, ...marked(question.text)), ...question.options.map(option)),
     el("pre", { class: "value terminal", tabindex: 0 }, ...transcript(step, started())),
     el("div", { class: "result", role: "status" },
-      run && !passed && el("p", { class: "hint" }, run.error ?? `The lesson expected "${run.result.commands.at(-1).missing}". ${run.result.verdict ?? "Has a fault or another client changed the cluster?"}`),
+      run && !passed && el("p", { class: "hint" }, ...(run.error ? [run.error] : failure(lesson, run.result))),
       passed && question && el("p", { class: "verdict" }, ...(guessed === question.answer ? [state("ok", "You guessed right.")] : [state("warn", "Not quite."), " The right answer is “", ...marked(question.options[question.answer]), "”."])),
-      ...(passed ? paragraphs(`${step.why}\n\n${isLast ? lesson.end : ""}`) : []),
+      passed && blocks([...step.why, ...(isLast ? lesson.end : [])]),
       restartNote(run)),
     el("div", { class: "row" }, button(label, action, { class: "primary", disabled: !action || mustGuess }),
       mustGuess && el("span", { class: "quiet" }, "Guess first."),
       !!at.run && restart()));
+}
+
+/** Says which check of a step has failed. An author also learns its line. @param {Lesson} lesson @param {StepRun["result"]} result */
+function failure(lesson, { commands, verdict }) {
+  const { missing, missing_line: line } = commands.at(-1), place = lesson.own ? ` on line ${line}` : "";
+  return [`The lesson expected "${missing}"${place}. `, ...marked(verdict ?? ["Has a fault or another client changed the cluster?"])];
 }
 
 /** The label and the action of the main button. @param {Lesson} lesson @param {StepRun} [run] */

@@ -1,8 +1,11 @@
 /**
- * Texts with `code` and *marked words*. A marked word has a tooltip from the glossary.
+ * Displays the prose that `a3 dev` has parsed, and the words that have a tooltip from the glossary.
  */
 import { el, replace } from "../dom.js";
 import { send } from "./control.js";
+
+/** The element for each kind of markup that needs no attributes. */
+const TAGS = { paragraph: "p", heading: "h3", quote: "blockquote", item: "li", rule: "hr", emphasis: "em", strong: "strong", code: "code", "line-break": "br" };
 
 export const tip = el("div", { id: "tip", role: "tooltip", hidden: true });
 /** @type {import("../types").Word[]} */
@@ -23,7 +26,7 @@ export function term(shown, word = shown) {
   const show = ({ target }) => {
     const entry = glossary.find(entry => [entry.word, ...entry.also].includes(word));
     if (!entry) return;
-    replace(tip, el("strong", {}, entry.word), el("p", {}, ...inline(entry.text)), entry.dynamo && el("small", {}, `In the Dynamo paper: ${entry.dynamo}`));
+    replace(tip, el("strong", {}, entry.word), el("p", {}, ...prose(entry.text)), entry.dynamo && el("small", {}, `In the Dynamo paper: ${entry.dynamo}`));
     tip.hidden = false;
     const { left, top, bottom } = target.getBoundingClientRect(), height = tip.offsetHeight + 6;
     tip.style.left = `${scrollX + Math.max(8, Math.min(left, innerWidth - tip.offsetWidth - 24))}px`;
@@ -32,10 +35,20 @@ export function term(shown, word = shown) {
   return el("span", { class: "term", tabindex: 0, "data-word": word, "aria-describedby": "tip", onpointerenter: show, onfocus: show, onblur: hide }, shown);
 }
 
-/** @param {string} line @param {Record<string, string>} [words] */
-export function inline(line, words = {}) {
-  return line.split(/(`[^`]+`|\*[^*`]+\*)/).map((part, at) => {
-    const inner = part.slice(1, -1);
-    return at % 2 === 0 ? part : part[0] === "`" ? el("code", {}, inner) : term(inner, words[inner]);
+/**
+ * Builds the elements of a text. Emphasized text becomes a term if `words` has an entry for it.
+ * @param {import("../types").Prose} nodes @param {Record<string, string>} [words]
+ * @returns {(HTMLElement | string)[]}
+ */
+export function prose(nodes, words = {}) {
+  return nodes.map(node => {
+    if (typeof node === "string") return node;
+    const { markup, url, start } = node, children = prose(node.children, words);
+    // The link opens a new tab, because the lesson goes on in this one.
+    if (markup === "link") return el("a", { href: url, target: "_blank", rel: "noreferrer" }, ...children);
+    if (markup === "list") return el(start === null ? "ul" : "ol", { start }, ...children);
+
+    const element = el(TAGS[markup], {}, ...children), shown = element.textContent;
+    return markup === "emphasis" && Object.hasOwn(words, shown) ? term(shown, words[shown]) : element;
   });
 }

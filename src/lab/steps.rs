@@ -22,6 +22,7 @@ use crate::toolkit::CliError;
 use crate::toolkit::dev_control::request::{ControlRequest, StepRequest};
 use crate::toolkit::dev_control::socket::request_state;
 use crate::toolkit::dev_control::state::{SetupProgress, StepProgress};
+use crate::toolkit::output::prose::Prose;
 
 /// The progress and result of a lesson step.
 #[derive(Clone, Debug, Serialize)]
@@ -306,14 +307,15 @@ async fn run_commands(
     let shown_step = runner.renaming().step(step);
     let result = runner.run_step(&shown_step.commands, publish).await?;
     if !result.passed {
-        return Ok(StepResult { verdict: runner.clock_advice(lesson).await, ..result });
+        let verdict = runner.clock_advice(lesson).await.as_deref().map(Prose::literal);
+        return Ok(StepResult { verdict, ..result });
     }
 
     // New names apply from the step's explanation onward.
-    runner.update_node_names(lesson, step).await?;
+    runner.finish_step(lesson, step).await?;
     let renaming = runner.renaming();
     let renamed = report.renamed.insert(renaming.lesson(lesson));
     renamed.steps[report.progress.step] =
-        LessonStep { why: renaming.text(&step.why), ..shown_step };
+        LessonStep { why: renaming.prose(&step.why), ..shown_step };
     Ok(result)
 }

@@ -5,7 +5,7 @@ use std::sync::LazyLock;
 use serde::Serialize;
 
 use crate::http::{ProblemKind, problem_kinds};
-use crate::toolkit::output::screen::without_links;
+use crate::toolkit::output::prose::Prose;
 
 const GLOSSARY_MARKDOWN: &str = include_str!("../../docs/words.md");
 
@@ -13,7 +13,7 @@ const GLOSSARY_MARKDOWN: &str = include_str!("../../docs/words.md");
 #[derive(Debug, Default, PartialEq, Eq, Serialize)]
 pub(crate) struct GlossaryEntry {
     pub(crate) word: String,
-    pub(crate) text: String,
+    pub(crate) text: Prose,
     /// Other words that this entry explains.
     #[serde(rename = "also")]
     pub(crate) related_terms: Vec<String>,
@@ -41,8 +41,9 @@ pub(crate) fn glossary_entries() -> &'static [GlossaryEntry] {
 
 /// Parses one section: a heading, a definition, and an optional list of cross-references.
 fn parse_entry(section: &str) -> GlossaryEntry {
-    let mut lines = section.lines().map(without_links).filter(|line| !line.is_empty());
-    let mut entry = GlossaryEntry { word: lines.next().unwrap_or_default(), ..Default::default() };
+    let mut lines = section.lines().filter(|line| !line.is_empty());
+    let word = lines.next().unwrap_or_default().to_owned();
+    let mut entry = GlossaryEntry { word, ..Default::default() };
 
     let mut text = Vec::new();
     for line in lines {
@@ -51,13 +52,14 @@ fn parse_entry(section: &str) -> GlossaryEntry {
         } else if let Some(names) = line.strip_prefix("- Dynamo: ") {
             entry.dynamo_terms = Some(names.to_owned());
         } else if let Some(numbers) = line.strip_prefix("- Lesson: ") {
+            let numbers = Prose::line(numbers).plain_text();
             entry.lessons.extend(numbers.split(", ").flat_map(str::parse::<usize>));
         } else {
             text.push(line);
         }
     }
 
-    GlossaryEntry { text: text.join(" "), ..entry }
+    GlossaryEntry { text: Prose::line(&text.join(" ")), ..entry }
 }
 
 /// Looks up a term, which may be singular or plural. Case, hyphens and spaces are ignored.
@@ -121,6 +123,7 @@ mod tests {
         }
 
         for GlossaryEntry { word, text, .. } in glossary_entries() {
+            let text = text.plain_text();
             assert!(text.ends_with('.'), "{word}: {text}");
             assert!(text.matches(". ").count() < 2, "{word}: {text}");
             assert!(!text.contains(" - "), "{word} has an unknown fact: {text}");

@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 use crate::http::{ProblemKind, problem_kinds};
 use crate::toolkit::CliError;
 use crate::toolkit::glossary::{self, GlossaryEntry, find_problem, normalize};
+use crate::toolkit::output::prose::Prose;
 use crate::toolkit::output::screen::Screen;
 use crate::toolkit::output::{self, Output};
 
@@ -38,6 +39,7 @@ impl Explain {
         }
 
         if self.output.is_json() {
+            let entries: Vec<Value> = entries.into_iter().map(entry_json).collect();
             let problems: Vec<Value> = problems.iter().map(problem_json).collect();
             return output::print_json(&json!({ "words": entries, "problems": problems }));
         }
@@ -76,13 +78,14 @@ fn closest_term(word: &str) -> Option<&'static str> {
 
 fn render_entry(screen: Screen, entry: &GlossaryEntry) -> String {
     let mut lines = vec![screen.bold(&entry.word), screen.render_item("  ", &entry.text)];
+    let fact = |label: &str, text: &str| screen.render_item(label, &Prose::line(text));
     if !entry.related_terms.is_empty() {
-        lines.push(screen.render_item("  Also:    ", &entry.related_terms.join(", ")));
+        lines.push(fact("  Also:    ", &entry.related_terms.join(", ")));
     }
-    lines.extend(entry.dynamo_terms.iter().map(|names| screen.render_item("  Dynamo:  ", names)));
+    lines.extend(entry.dynamo_terms.iter().map(|names| fact("  Dynamo:  ", names)));
     if !entry.lessons.is_empty() {
         let commands: Vec<_> = entry.lessons.iter().map(|n| format!("`a3 learn {n}`")).collect();
-        lines.push(screen.render_item("  See it:  ", &commands.join(", ")));
+        lines.push(fact("  See it:  ", &commands.join(", ")));
     }
 
     lines.join("\n")
@@ -92,8 +95,15 @@ fn render_problem(screen: Screen, kind: &ProblemKind) -> String {
     let ProblemKind { name, status, title, help, .. } = kind;
     let head =
         format!("{} (a problem code, with HTTP status {})", screen.bold(name), status.as_u16());
-    let text = screen.render_item("  ", &format!("{title}. {help}"));
-    format!("{head}\n{text}\n{}", screen.render_item("  ", kind.retry_help()))
+    let text = screen.render_item("  ", &Prose::line(&format!("{title}. {help}")));
+    format!("{head}\n{text}\n{}", screen.render_item("  ", &Prose::line(kind.retry_help())))
+}
+
+/// Scripts get the definition as a string, whereas the console gets its tree.
+fn entry_json(entry: &GlossaryEntry) -> Value {
+    let mut json = json!(entry);
+    json["text"] = entry.text.to_string().into();
+    json
 }
 
 fn problem_json(kind: &ProblemKind) -> Value {
@@ -109,7 +119,11 @@ fn render_index(screen: Screen) -> String {
     codes.sort_unstable();
 
     let section = |title: &str, names: &[&str]| {
-        format!("{}\n{}", screen.bold(title), screen.render_item("  ", &names.join(", ")))
+        format!(
+            "{}\n{}",
+            screen.bold(title),
+            screen.render_item("  ", &Prose::literal(&names.join(", ")))
+        )
     };
     format!(
         "{}\n\n{}\n\nTo look one up, pass it as an argument, for example: a3 explain quorum",

@@ -63,7 +63,7 @@ async fn run(
         if let Some(failure) = run_step(runner, &commands, transcript).await? {
             return Ok(Some(failure));
         }
-        runner.update_node_names(lesson, step).await?;
+        runner.finish_step(lesson, step).await?;
     }
 
     let Some(challenge) = &lesson.challenge else { return Ok(None) };
@@ -93,12 +93,11 @@ async fn run_step(
 ) -> Result<Option<FailedCheck>, CliError> {
     let results = runner.run_step(step, |_| {}).await?.commands;
 
-    for (command, result) in step.iter().zip(results) {
-        let CommandResult { line, output, missing, .. } = result;
+    for CommandResult { line, output, missing, missing_line, .. } in results {
         transcript.push_str(format!("\n$ {line}\n{output}").trim_end());
         if let Some(missing) = missing {
             let reason = format!("the output does not contain {missing:?}");
-            return Ok(Some(FailedCheck { line_number: command.line_number, reason }));
+            return Ok(Some(FailedCheck { line_number: missing_line, reason }));
         }
     }
     Ok(None)

@@ -14,7 +14,8 @@ use crate::lab::lessons::lesson::{Challenge, Lesson, LessonCommand, LessonQuesti
 use crate::lab::lessons::runner::{CommandResult, LessonRunner};
 use crate::lab::lessons::setup::{REQUIREMENTS, SetupChange, join_phrases};
 use crate::toolkit::glossary::normalize;
-use crate::toolkit::output::screen::{Markup, Screen, spans_of_kind};
+use crate::toolkit::output::prose::{Markup, Prose};
+use crate::toolkit::output::screen::Screen;
 use crate::toolkit::output::terminal::TerminalSize;
 use crate::toolkit::{CliError, output};
 
@@ -160,7 +161,7 @@ impl<'a> Dialog<'a> {
             self.run_challenge(lesson, &renaming.challenge(challenge)).await?;
         }
 
-        self.show_paged(0, &self.render_paragraphs(&[&renaming.text(&lesson.end)])).await?;
+        self.show_paged(0, &self.render_paragraphs(&[&renaming.prose(&lesson.end)])).await?;
         let Some(next) = next else { return self.wait_for_enter("Press Enter to finish").await };
 
         // A learner who quits between two lessons should continue with the second one.
@@ -220,8 +221,12 @@ impl<'a> Dialog<'a> {
             let line = self.prompt("Type a command or \"hint\", or press Enter to check").await?;
             if line == "hint" {
                 let count = challenge.hints.len();
-                let hint = hints.next().map(|(n, hint)| format!("*Hint {n} of {count}:* {hint}"));
-                self.print_paragraph(hint.as_deref().unwrap_or("This challenge has no hints."))?;
+                match hints.next() {
+                    Some((n, hint)) => {
+                        self.print_prose(&hint.with_label(&format!("Hint {n} of {count}:")))?
+                    }
+                    None => self.print_paragraph("This challenge has no hints.")?,
+                }
                 continue;
             }
 
@@ -266,28 +271,34 @@ impl<'a> Dialog<'a> {
         for command in &shown_step.commands {
             last_command_row = self.page.rows;
             self.restart_if_replaced().await?;
-            while let Some(missing) = self.run_command(command).await? {
+            while let CommandResult { missing: Some(missing), missing_line, .. } =
+                self.run_command(command).await?
+            {
                 self.restart_if_replaced().await?;
                 let advice = self.runner.clock_advice(lesson).await;
                 let cause = advice.as_deref().unwrap_or(USUAL_FAILURE_CAUSES);
-                self.print_paragraph(&format!(
-                    "The lesson expects `{missing}` here. {cause} Type `again` to restart the lesson."
-                ))?;
+                let place =
+                    if lesson.own { format!("on line {missing_line}") } else { "here".into() };
+                let mut text = Prose::literal("The lesson expects ");
+                text.append(Prose::code(&missing));
+                text.append(Prose::literal(&format!(" {place}. {cause} ")));
+                text.append(Prose::line("Type `again` to restart the lesson."));
+                self.print_prose(&text)?;
                 self.wait_for_enter("Press Enter to retry the command").await?;
                 self.restart_if_replaced().await?;
                 last_command_row = self.page.rows;
             }
         }
 
-        self.runner.update_node_names(lesson, step).await?;
-        let why = self.runner.renaming().text(&step.why);
+        self.runner.finish_step(lesson, step).await?;
+        let why = self.runner.renaming().prose(&step.why);
         let result = self.render_disks(lesson).await? + &self.render_paragraphs(&[&verdict, &why]);
         self.show_paged(last_command_row, &result).await
     }
 
     /// Asks the step's question, or waits for Enter if there is none. Returns the feedback on the
     /// learner's guess, which is shown after the commands have run.
-    async fn prompt_before_step(&mut self, step: &LessonStep) -> Result<String, LessonExit> {
+    async fn prompt_before_step(&mut self, step: &LessonStep) -> Result<Prose, LessonExit> {
         let Some(LessonQuestion { options, answer, .. }) = &step.question else {
             let prompt = if step.commands.len() == 1 {
                 "Press Enter to run it"
@@ -295,13 +306,13 @@ impl<'a> Dialog<'a> {
                 "Press Enter to run them"
             };
             self.wait_for_enter(prompt).await?;
-            return Ok(String::new());
+            return Ok(Prose::default());
         };
 
         if self.prompt_for_choice(options).await? == *answer {
-            Ok("*You guessed right.*".to_owned())
+            Ok(Prose::line("**You guessed right.**"))
         } else {
-            Ok(format!("*The right answer is {})* {}", answer + 1, options[*answer]))
+            Ok(options[*answer].with_label(&format!("The right answer is {})", answer + 1)))
         }
     }
 
@@ -335,8 +346,8 @@ impl<'a> Dialog<'a> {
         Ok(self.page.show(lines)?)
     }
 
-    /// Runs a command and shows its output. If a check fails, returns the text that was expected.
-    async fn run_command(&mut self, command: &LessonCommand) -> Result<Option<String>, CliError> {
+    /// Runs a command and shows its output.
+    async fn run_command(&mut self, command: &LessonCommand) -> Result<CommandResult, CliError> {
         let screen = self.screen;
         let page = &mut self.page;
         page.show(&screen.bold(&format!("$ {}", command.line)))?;
@@ -355,11 +366,11 @@ impl<'a> Dialog<'a> {
             page.show(&screen.faint(&format!("(after {seconds:.1} s)")))?;
         }
         page.show_output(&result.output)?;
-        Ok(result.missing)
+        Ok(result)
     }
 
     /// Returns the index of the option that the learner chooses.
-    async fn prompt_for_choice(&mut self, options: &[String]) -> Result<usize, LessonExit> {
+    async fn prompt_for_choice(&mut self, options: &[Prose]) -> Result<usize, LessonExit> {
         loop {
             let line = self.prompt(&format!("Your guess, 1 to {}", options.len())).await?;
             if let Some(guess) = chosen_option(options, &line) {
@@ -417,13 +428,17 @@ impl<'a> Dialog<'a> {
     }
 
     fn print_paragraph(&self, text: &str) -> Result<(), CliError> {
+        self.print_prose(&Prose::line(text))
+    }
+
+    fn print_prose(&self, text: &Prose) -> Result<(), CliError> {
         output::write(self.render_paragraphs(&[text]).as_bytes())
     }
 
     /// Formats each non-empty text as a paragraph, preceded by a blank line.
-    fn render_paragraphs(&self, texts: &[&str]) -> String {
+    fn render_paragraphs(&self, texts: &[&Prose]) -> String {
         let texts = texts.iter().filter(|text| !text.is_empty());
-        texts.map(|text| format!("\n{}\n", self.screen.render_text(text))).collect()
+        texts.map(|text| format!("\n{}\n", self.screen.render(text))).collect()
     }
 }
 
@@ -435,7 +450,7 @@ fn is_yes(line: &str) -> bool {
 
 /// Returns the index of the option that the learner chose. `line` may be the option's number, its
 /// first word, or any text that the option shows in backticks.
-pub(super) fn chosen_option(options: &[String], line: &str) -> Option<usize> {
+pub(super) fn chosen_option(options: &[Prose], line: &str) -> Option<usize> {
     let number = line.trim_end_matches([')', '.']).parse::<usize>().ok();
     if let Some(number) = number.filter(|number| (1..=options.len()).contains(number)) {
         return Some(number - 1);
@@ -443,8 +458,9 @@ pub(super) fn chosen_option(options: &[String], line: &str) -> Option<usize> {
 
     let word = normalize(line);
     let is_match = |index: &usize| {
-        let option = options[*index].as_str();
-        let mut names = option.split(' ').take(1).chain(spans_of_kind(option, Markup::Code));
+        let text = options[*index].plain_text();
+        let code = options[*index].texts_with(&Markup::Code);
+        let mut names = text.split(' ').take(1).chain(code.iter().map(String::as_str));
         !word.is_empty() && names.any(|name| normalize(name) == word)
     };
     // If several options match, pick the first. Returning `None` would make the caller run the

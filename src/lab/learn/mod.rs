@@ -23,6 +23,7 @@ use super::session::{DevSession, SessionOptions};
 use crate::system::StopSignals;
 use crate::toolkit::client::block_on;
 use crate::toolkit::client::host::DEFAULT_ADDRESS;
+use crate::toolkit::output::prose::Prose;
 use crate::toolkit::output::screen::Screen;
 use crate::toolkit::output::shell::{quoted_path, shell_quote};
 use crate::toolkit::{CliError, output};
@@ -175,13 +176,13 @@ impl Learn {
         let screen = Screen::for_stdout();
         let address = session.address().await?;
         let welcome = format!("{cluster} You can watch it at http://{address}/");
-        output::print_line(&screen.render_text(&welcome))?;
+        output::print_line(&screen.render(&Prose::line(&welcome)))?;
 
         if session.owns_cluster() && address != DEFAULT_ADDRESS {
-            let advice = screen.render_text(
+            let advice = screen.render(&Prose::line(
                 "At these prompts, `a3` and curl reach this cluster even if you type \
                  `localhost:8001`. In another terminal, first run:",
-            );
+            ));
             // The command is not wrapped, so that it can be pasted.
             let dir = quoted_path(&session.dir);
             output::print_line(&format!(

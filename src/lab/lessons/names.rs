@@ -6,6 +6,7 @@
 
 use super::lesson::{Challenge, Lesson, LessonCommand, LessonStep, NodeOrder};
 use crate::rest::NodeName;
+use crate::toolkit::output::prose::Prose;
 
 impl NodeOrder {
     pub(super) fn renaming(self, homes: &[NodeName], fallbacks: &[NodeName]) -> Renaming {
@@ -56,6 +57,10 @@ impl Renaming {
         })
     }
 
+    pub(crate) fn prose(&self, prose: &Prose) -> Prose {
+        prose.map_texts(&|text| self.text(text))
+    }
+
     pub(crate) fn step(&self, step: &LessonStep) -> LessonStep {
         let mut step = step.clone();
         self.rename_all([&mut step.text, &mut step.why]);
@@ -77,7 +82,7 @@ impl Renaming {
         Lesson {
             steps: lesson.steps.iter().map(|step| self.step(step)).collect(),
             challenge: lesson.challenge.as_ref().map(|challenge| self.challenge(challenge)),
-            end: self.text(&lesson.end),
+            end: self.prose(&lesson.end),
             ..lesson.clone()
         }
     }
@@ -86,13 +91,15 @@ impl Renaming {
         // An address in a command may be a value, so the shell decides whether to replace it.
         let renaming = Self { nodes: self.nodes.clone(), addresses: Vec::new() };
         for LessonCommand { line, checks, .. } in commands {
-            renaming.rename_all(checks.iter_mut().map(|check| &mut check.text).chain([line]));
+            for text in checks.iter_mut().map(|check| &mut check.text).chain([line]) {
+                *text = renaming.text(text);
+            }
         }
     }
 
-    fn rename_all<'a>(&self, texts: impl IntoIterator<Item = &'a mut String>) {
+    fn rename_all<'a>(&self, texts: impl IntoIterator<Item = &'a mut Prose>) {
         for text in texts {
-            *text = self.text(text);
+            *text = self.prose(text);
         }
     }
 }

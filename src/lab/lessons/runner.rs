@@ -26,6 +26,7 @@ use crate::toolkit::CliError;
 use crate::toolkit::dev_control::request::ControlRequest;
 use crate::toolkit::dev_control::socket::request_state;
 use crate::toolkit::dev_control::state::DevNodeRow;
+use crate::toolkit::output::prose::Prose;
 use crate::toolkit::output::shell::shell_quote;
 
 /// How long to rerun a command while waiting for output that the lesson marks with `~`. This is
@@ -53,7 +54,7 @@ pub(crate) struct StepResult {
     pub(crate) passed: bool,
     pub(crate) commands: Vec<CommandResult>,
     /// Explains whether a challenge's goal was reached, or why a step may have failed.
-    pub(crate) verdict: Option<String>,
+    pub(crate) verdict: Option<Prose>,
 }
 
 /// The result of the latest attempt to run a command.
@@ -63,6 +64,8 @@ pub(crate) struct CommandResult {
     pub(crate) output: String,
     /// The first expected text that is missing from the output.
     pub(crate) missing: Option<String>,
+    /// The line of the lesson file that expects the missing text.
+    pub(crate) missing_line: usize,
     pub(crate) tries: u32,
     pub(crate) elapsed_ms: u64,
     /// The earlier attempts, oldest first.
@@ -105,6 +108,8 @@ pub(crate) struct LessonRunner {
     /// Whether a command in this lesson unexpectedly found the cluster unavailable. A failed write
     /// may have been applied anyway, so the data may not be what the lesson expects.
     pub(crate) was_unavailable: bool,
+    /// When the latest step passed, in Unix milliseconds. Later requests are the learner's.
+    step_passed_ms: u64,
 }
 
 impl LessonRunner {
@@ -118,6 +123,7 @@ impl LessonRunner {
             node_names: Renaming::default(),
             run_id: None,
             was_unavailable: false,
+            step_passed_ms: 0,
         })
     }
 
@@ -140,12 +146,13 @@ impl LessonRunner {
         Renaming { nodes: self.node_names.nodes.clone(), ..self.shell.ports.renaming() }
     }
 
-    /// Looks up the real node names if `step`, which has just passed, changes their order.
-    pub(crate) async fn update_node_names(
+    /// Notes that `step` has passed, and looks up the real node names if it changes their order.
+    pub(crate) async fn finish_step(
         &mut self,
         lesson: &Lesson,
         step: &LessonStep,
     ) -> Result<(), CliError> {
+        self.step_passed_ms = SystemClock.wall_ms();
         let Some((order, key)) = step.node_order.zip(lesson.key.as_ref()) else { return Ok(()) };
 
         let command = format!("a3 where {}", shell_quote(key));
@@ -170,13 +177,14 @@ impl LessonRunner {
         challenge: &Challenge,
     ) -> Result<GoalVerdict, CliError> {
         let events = self.timeline(lesson).await?.map(|timeline| timeline.events);
-        let mut verdict = challenge.check.evaluate(&events.unwrap_or_default());
+        let mut verdict =
+            challenge.check.evaluate(&events.unwrap_or_default(), self.step_passed_ms);
 
         if !verdict.is_solved
             && challenge.check == GoalCheck::LostWrite
             && let Some(advice) = self.clock_advice(lesson).await
         {
-            verdict.text = format!("{} {advice}", verdict.text);
+            verdict.text.append(Prose::literal(&format!(" {advice}")));
         }
         Ok(verdict)
     }
@@ -393,6 +401,7 @@ impl LessonRunner {
 
             result.record_attempt(output);
             result.missing = missing.first().map(|check| check.text.clone());
+            result.missing_line = missing.first().map_or(0, |check| check.line_number);
             result.elapsed_ms = started_at.elapsed().as_millis() as u64;
 
             let may_wait = missing.iter().all(|check| check.waits)

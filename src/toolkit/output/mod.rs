@@ -2,6 +2,7 @@
 
 pub(crate) mod part_file;
 pub(crate) mod progress;
+pub(crate) mod prose;
 pub(crate) mod screen;
 pub(crate) mod shell;
 pub(crate) mod terminal;

@@ -1,7 +1,4 @@
-//! Parses the inline Markdown in the glossary and lessons, and renders it for a terminal.
-//!
-//! Two kinds of markup are supported: `` `code` ``, and `*word*` for a glossary term. An unmatched
-//! delimiter is treated as plain text.
+//! Styles and wraps text for a terminal.
 
 use std::io::{self, IsTerminal as _};
 
@@ -9,76 +6,13 @@ use clap::builder::styling::{AnsiColor, Style};
 use textwrap::core::{Word, display_width};
 use textwrap::wrap_algorithms::wrap_first_fit;
 
+use crate::toolkit::output::prose::{Markup, Prose, ProseNode, plain_text};
 use crate::toolkit::output::terminal::TerminalSize;
 
 /// The maximum width of a paragraph, in columns. Longer lines are hard to read.
 const COLUMNS_MAX: usize = 88;
-
-/// How a span of text is marked up.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Markup {
-    Plain,
-    Code,
-    GlossaryTerm,
-}
-
-/// Splits text into spans of plain text, code and glossary terms, without their delimiters.
-pub(crate) fn parse_spans(text: &str) -> Vec<(Markup, &str)> {
-    let mut parts = Vec::new();
-    let mut plain_start = 0;
-    let mut position = 0;
-
-    while let Some(offset) = text[position..].find(['`', '*']) {
-        let start = position + offset;
-        let (delimiter, rest) = text[start..].split_at(1);
-        let kind = if delimiter == "`" { Markup::Code } else { Markup::GlossaryTerm };
-        let inner = rest.split_once(delimiter).map_or("", |(inner, _)| inner);
-        position = start + 1;
-
-        // The asterisks in `2 * 3 * 4` are not delimiters.
-        if !inner.is_empty() && (kind == Markup::Code || inner.trim() == inner) {
-            parts.extend([(Markup::Plain, &text[plain_start..start]), (kind, inner)]);
-            position += inner.len() + 1;
-            plain_start = position;
-        }
-    }
-
-    parts.push((Markup::Plain, &text[plain_start..]));
-    parts.retain(|(_, part)| !part.is_empty());
-    parts
-}
-
-/// Returns the spans in `text` that have the given kind of markup.
-pub(crate) fn spans_of_kind(text: &str, kind: Markup) -> impl Iterator<Item = &str> {
-    parse_spans(text).into_iter().filter(move |(found, _)| *found == kind).map(|(_, part)| part)
-}
-
-/// Replaces each `[text](target)` link with its text, except inside code spans.
-pub(crate) fn without_links(text: &str) -> String {
-    let mut result = String::new();
-    let mut rest = text;
-
-    while let Some((before, after)) = rest.split_once('[') {
-        result.push_str(before);
-        let is_code = result.matches('`').count() % 2 == 1;
-        if !is_code && let Some((label, after_link)) = split_link(after) {
-            result.push_str(label);
-            rest = after_link;
-        } else {
-            result.push('[');
-            rest = after;
-        }
-    }
-
-    result + rest
-}
-
-/// Splits `label](target)rest` into the label and the rest.
-fn split_link(text: &str) -> Option<(&str, &str)> {
-    let (label, after_label) = text.split_once(']')?;
-    let (_target, rest) = after_label.strip_prefix('(')?.split_once(')')?;
-    Some((label, rest))
-}
+/// Prose contains no tabs, so a tab tells the spaces between words from those within code.
+const WORD_SEPARATOR: &str = "\t";
 
 /// Formats text for stdout, taking the terminal's width and ANSI style support into account.
 #[derive(Clone, Copy, Debug)]
@@ -113,87 +47,141 @@ impl Screen {
     }
 
     fn styled(self, style: Style, text: &str) -> String {
-        if self.is_styled { format!("{style}{text}{style:#}") } else { text.to_owned() }
+        if self.is_styled && !text.is_empty() {
+            format!("{style}{text}{style:#}")
+        } else {
+            text.to_owned()
+        }
     }
 
-    /// Styles `text` and wraps it to the screen width. Code spans are never split, so that the
+    /// Styles `prose` and wraps it to the screen width. Code spans are never split, so that the
     /// reader can copy them.
-    pub(crate) fn render_text(self, text: &str) -> String {
-        text.lines().map(|line| self.render_item("", line)).collect::<Vec<_>>().join("\n")
+    pub(crate) fn render(self, prose: &Prose) -> String {
+        self.render_item("", prose)
     }
 
-    /// Formats `label` followed by the word-wrapped `line`. Continuation lines are indented by the
-    /// label's width.
-    pub(crate) fn render_item(self, label: &str, line: &str) -> String {
-        let indent = " ".repeat(display_width(label));
-        let columns = self.columns.saturating_sub(indent.len());
+    /// Formats `label` followed by `prose`, whose other lines are indented by the label's width.
+    pub(crate) fn render_item(self, label: &str, prose: &Prose) -> String {
+        self.render_indented(label, &prose.0)
+    }
 
-        let texts = self.styled_words(line);
-        let words: Vec<Word> = texts.iter().map(|text| Word::from(text)).collect();
-        let mut rows = Vec::new();
-        for row in wrap_first_fit(&words, &[columns as f64]) {
-            rows.push(row.iter().map(|word| word.word).collect::<Vec<_>>().join(" "));
+    fn render_indented(self, label: &str, nodes: &[ProseNode]) -> String {
+        let indent = " ".repeat(display_width(label));
+        let narrower = Self { columns: self.columns.saturating_sub(indent.len()), ..self };
+
+        let mut text = String::new();
+        for part in nodes.chunk_by(|left, right| !left.is_block() && !right.is_block()) {
+            // The text of a tight list's item has no paragraph, and a nested list follows directly.
+            if !text.is_empty() {
+                text.push_str(if nodes[0].is_block() { "\n\n" } else { "\n" });
+            }
+            text.push_str(&narrower.render_block(part));
         }
 
-        format!("{label}{}", rows.join(&format!("\n{indent}")))
+        let prefixes = std::iter::once(label).chain(std::iter::repeat(indent.as_str()));
+        let rows = prefixes.zip(text.split('\n')).map(|(prefix, row)| format!("{prefix}{row}"));
+        rows.map(|row| row.trim_end().to_owned()).collect::<Vec<_>>().join("\n")
     }
 
-    /// Splits a line into styled words, each followed by a space. A code span counts as one word.
-    fn styled_words(self, line: &str) -> Vec<String> {
-        let mut words = Vec::new();
-        let mut word = String::new();
+    /// Formats either a single block or a series of inline nodes.
+    fn render_block(self, nodes: &[ProseNode]) -> String {
+        let [ProseNode::Element { markup, children }] = nodes else {
+            return self.wrap(nodes, Style::new());
+        };
 
-        for (kind, part) in parse_spans(line) {
-            for (index, piece) in part.split(|c| c == ' ' && kind != Markup::Code).enumerate() {
-                if index > 0 {
-                    words.push(std::mem::take(&mut word) + " ");
-                }
-                word += &match kind {
-                    Markup::Plain => piece.to_owned(),
-                    Markup::GlossaryTerm => self.bold(piece),
-                    Markup::Code if self.is_styled => self.code(piece),
-                    Markup::Code => format!("`{piece}`"),
-                };
+        match markup {
+            Markup::Paragraph | Markup::Item => self.render_indented("", children),
+            Markup::Quote => self.render_indented("    ", children),
+            Markup::Rule => self.faint("* * *"),
+            Markup::Heading => {
+                let heading = self.wrap(children, Style::new().bold());
+                let width = heading.lines().map(display_width).max().unwrap_or_default();
+                format!("{heading}\n{}", "-".repeat(width))
+            }
+            Markup::List { start } => {
+                let items = (start.unwrap_or_default()..).zip(children).map(|(number, item)| {
+                    let label = start.map_or("- ".to_owned(), |_| format!("{number}. "));
+                    self.render_indented(&label, std::slice::from_ref(item))
+                });
+                items.collect::<Vec<_>>().join("\n")
+            }
+            _ => self.wrap(nodes, Style::new()),
+        }
+    }
+
+    fn wrap(self, nodes: &[ProseNode], style: Style) -> String {
+        let mut text = String::new();
+        self.push_words(&mut text, nodes, style);
+
+        let mut rows = Vec::new();
+        for line in text.split('\n') {
+            let texts = line.split(WORD_SEPARATOR).filter(|word| !word.is_empty());
+            let words = Vec::from_iter(texts.map(|word| format!("{word} ")));
+            let words = Vec::from_iter(words.iter().map(|word| Word::from(word)));
+            for row in wrap_first_fit(&words, &[self.columns as f64]) {
+                rows.push(row.iter().map(|word| word.word).collect::<Vec<_>>().join(" "));
             }
         }
+        rows.join("\n")
+    }
 
-        words.push(word + " ");
-        words.retain(|word| display_width(word) > 1);
-        words
+    /// Appends styled words, with a [`WORD_SEPARATOR`] wherever a line may break.
+    fn push_words(self, words: &mut String, nodes: &[ProseNode], style: Style) {
+        for node in nodes {
+            match node {
+                ProseNode::Text(text) => {
+                    let styled = text.split(' ').map(|word| self.styled(style, word));
+                    words.push_str(&styled.collect::<Vec<_>>().join(WORD_SEPARATOR));
+                }
+                ProseNode::Element { markup, children } => match markup {
+                    Markup::Code if self.is_styled => *words += &self.code(&plain_text(children)),
+                    Markup::Code => words.extend(["`", &plain_text(children), "`"]),
+                    Markup::LineBreak => words.push('\n'),
+                    Markup::Link { url } => {
+                        self.push_words(words, children, style);
+                        if url.trim_start_matches("mailto:") != plain_text(children) {
+                            words.extend([WORD_SEPARATOR, "(", url, ")"]);
+                        }
+                    }
+                    _ => self.push_words(words, children, style.bold()),
+                },
+            }
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::Markup::{Code, GlossaryTerm, Plain};
     use super::*;
+    use crate::toolkit::output::prose::ProseParser;
 
-    #[test]
-    fn unmatched_delimiters_are_plain_text() {
-        let found = parse_spans("A *hint*: `a * b`.");
-        assert_eq!(
-            found[..4],
-            [(Plain, "A "), (GlossaryTerm, "hint"), (Plain, ": "), (Code, "a * b")]
-        );
+    const PLAIN: Screen = Screen { columns: 16, is_styled: false };
 
-        for plain in ["2 * 3 * 4", "a ` b", "**", "é*"] {
-            assert_eq!(parse_spans(plain), [(Plain, plain)]);
-        }
-    }
-
-    #[test]
-    fn links_become_their_text() {
-        assert_eq!(without_links("[a](b.md), [c] and `[d](e)` ["), "a, [c] and `[d](e)` [");
+    fn render(source: &str) -> String {
+        PLAIN.render(&ProseParser::default().blocks(source))
     }
 
     #[test]
     fn lines_wrap_between_words_and_not_in_code() {
-        let plain = Screen { columns: 16, is_styled: false };
         let text = "The *read repair* of `a3 get k`.\n\nEnd";
-        assert_eq!(plain.render_text(text), "The read repair\nof `a3 get k`.\n\nEnd");
-        assert_eq!(plain.render_item("1) ", "one two three four"), "1) one two three\n   four");
+        assert_eq!(render(text), "The read repair\nof `a3 get k`.\n\nEnd");
+        let item = Prose::line("one two three four");
+        assert_eq!(PLAIN.render_item("1) ", &item), "1) one two three\n   four");
 
         let styled = Screen { columns: 4, is_styled: true };
-        assert_eq!(styled.render_text("*a* `b`."), "\x1b[1ma\x1b[0m \x1b[36mb\x1b[0m.");
+        assert_eq!(styled.render(&Prose::line("*a* `b`.")), "\x1b[1ma\x1b[0m \x1b[36mb\x1b[0m.");
+    }
+
+    #[test]
+    fn headings_lists_quotes_and_links_keep_their_structure() {
+        for (source, expected) in [
+            ("## Goals\nBe **bold**", "Goals\n-----\n\nBe bold"),
+            ("* one two three four\n  * b\n* c", "- one two three\n  four\n  - b\n- c"),
+            ("9. a\n1. b", "9. a\n10. b"),
+            ("> a\\\nb", "    a\n    b"),
+            ("[a](http://b) <http://c>", "a (http://b)\nhttp://c"),
+        ] {
+            assert_eq!(render(source), expected);
+        }
     }
 }

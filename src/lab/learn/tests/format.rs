@@ -6,7 +6,12 @@ use proptest::prelude::*;
 use crate::lab::lessons::lesson::{
     Lesson, LessonCommand, LessonQuestion, LessonStep, OutputCheck, parse,
 };
+use crate::toolkit::output::prose::{Markup, Prose, ProseParser};
 use crate::toolkit::output::screen::Screen;
+
+fn blocks(source: &str) -> Prose {
+    ProseParser::default().blocks(source)
+}
 
 #[test]
 fn example_in_the_docs_parses_as_a_complete_lesson() {
@@ -19,7 +24,7 @@ fn example_in_the_docs_parses_as_a_complete_lesson() {
     assert_eq!(step["question"]["answer"], 0);
     let check = serde_json::json!([{"text": "3 equal copies", "waits": true}]);
     assert_eq!(step["commands"][3], serde_json::json!({"line": "a3 where color", "checks": check}));
-    assert!(step["why"].as_str().unwrap().starts_with("Two *replicas*"));
+    assert!(parse(example).unwrap().steps[0].why.to_string().starts_with("Two *replicas*"));
 }
 
 #[test]
@@ -31,6 +36,7 @@ fn malformed_lesson_names_the_line_and_the_reason() {
         ("# T\n\n    > blue\n", 3, "must follow a `$` command"),
         ("# T\n    $ a\nText\n    ~ b\n", 4, "must follow a `$` command"),
         ("# T\n    $ a\n    blue\n", 3, "a code block must be"),
+        ("# T\n- a\n\nText\n    a3 get color\n", 5, "a code block must be"),
         ("# T\n    $ a\n    >\n", 3, "a code block must be"),
         ("# T\n    $ a \\\n", 2, "on one line"),
         ("# T\n  $ a\n", 2, "by four spaces"),
@@ -117,14 +123,14 @@ fn challenge_with_a_mistyped_check_is_rejected() {
 #[test]
 fn section_outside_a_challenge_is_expanded() {
     let page = "# T\n    $ a\n<details><summary>Why?</summary>\n\nSee <summary>.\n</details>";
-    assert_eq!(parse(page).unwrap().steps[0].why, "Why? See <summary>.");
+    assert_eq!(parse(page).unwrap().steps[0].why, blocks("Why? See <summary>."));
 }
 
 #[test]
 fn markup_in_code_is_text() {
-    let lesson = parse("# T\nType `<!--` or `<details>`.\n\n    $ echo '<!-- a -->'\n").unwrap();
+    let lesson = parse("# T\nType ``<!--`` or `<details>`.\n\n    $ echo '<!-- a -->'\n").unwrap();
 
-    assert_eq!(lesson.steps[0].text, "Type `<!--` or `<details>`.");
+    assert_eq!(lesson.steps[0].text, blocks("Type `<!--` or `<details>`."));
     assert_eq!(lesson.steps[0].commands[0].line, "echo '<!-- a -->'");
 }
 
@@ -133,20 +139,73 @@ fn text_after_a_hint_belongs_to_the_goal() {
     let page = CHALLENGE.replacen("</details>", "</details>\nGood luck", 1);
     let challenge = parse(&page).unwrap().challenge.unwrap();
 
-    assert_eq!(challenge.goal, "Goal\n\nGood luck");
-    assert_eq!(challenge.hints, ["Secret"]);
+    assert_eq!(challenge.goal, blocks("Goal\n\nGood luck"));
+    assert_eq!(challenge.hints, [blocks("Secret")]);
+}
+
+#[test]
+fn prose_around_commands_is_commonmark() {
+    for prose in [
+        "## Goals\nText",
+        "Goals\n=====",
+        "Steps:\n* a\n  * b\n* c",
+        "1. a\n    - b\n\t- c\n\n    more\n2. d",
+        "> a  \nb\\\nc",
+    ] {
+        let lesson = parse(&format!("# T\n{prose}\n    $ a\n    > b\n")).unwrap();
+
+        assert_eq!(lesson.steps[0].text, blocks(prose));
+        assert_eq!(lesson.steps[0].commands[0].checks.len(), 1, "{prose}");
+    }
+}
+
+#[test]
+fn explanation_is_a_paragraph_or_a_whole_list_but_never_a_heading() {
+    for (why, next) in [("A\n- b", "C"), ("1. a\n\n   b\n\n2. c", "D"), ("", "## Next\n\nA")] {
+        let lesson = parse(&format!("# T\n    $ a\n{why}\n\n{next}\n    $ b\n")).unwrap();
+
+        assert_eq!(lesson.steps[0].why, blocks(why));
+        assert_eq!(lesson.steps[1].text, blocks(next));
+    }
+}
+
+#[test]
+fn link_may_be_defined_anywhere_on_the_page() {
+    let lesson = parse("# T\n[a][B]\n\n    $ a\n---\n\n[b]: https://c.example\n").unwrap();
+
+    assert_eq!(lesson.steps[0].text, blocks("[a](https://c.example)"));
+}
+
+#[test]
+fn option_matches_with_or_without_its_markup() {
+    for (option, output) in
+        [("**blue**", "blue"), ("__init__", "__init__"), ("2.", "2."), ("``a`b``", "a`b")]
+    {
+        let lesson =
+            parse(&format!("# T\n? Q\n- 1.\n- {option}\n    $ a\n    > {output}\n")).unwrap();
+
+        assert_eq!(lesson.steps[0].question.as_ref().unwrap().answer, 1, "{option}");
+    }
 }
 
 fn sentence() -> impl Strategy<Value = String> {
     "[a-zé]{1,6}( [a-z$>~?]{1,6}){0,3}"
 }
 
-fn paragraphs() -> impl Strategy<Value = String> {
-    vec(sentence(), 0..3).prop_map(|all| all.join("\n\n"))
+fn paragraphs() -> impl Strategy<Value = Prose> {
+    vec(sentence(), 0..3).prop_map(|all| blocks(&all.join("\n\n")))
+}
+
+fn source(paragraphs: &Prose) -> String {
+    paragraphs.texts_with(&Markup::Paragraph).join("\n\n")
 }
 
 fn step() -> impl Strategy<Value = LessonStep> {
-    let check = (sentence(), any::<bool>()).prop_map(|(text, waits)| OutputCheck { text, waits });
+    let check = (sentence(), any::<bool>()).prop_map(|(text, waits)| OutputCheck {
+        text,
+        waits,
+        line_number: 0,
+    });
     let command = (sentence(), vec(check, 0..3));
     let command = command.prop_map(|(line, checks)| LessonCommand { line, checks, line_number: 0 });
     let question = proptest::option::of((sentence(), 2..10_usize, 0..9_usize));
@@ -154,13 +213,14 @@ fn step() -> impl Strategy<Value = LessonStep> {
 
     parts.prop_map(|(text, question, mut commands, why)| {
         let question = question.map(|(text, count, answer)| {
-            let options = (0..count).map(|n| format!("or `{n}`"));
+            let options = (0..count).map(|n| Prose::line(&format!("or `{n}`")));
             let answer = answer % count;
-            let proof = OutputCheck { text: format!("it is {answer}"), waits: false };
+            let proof =
+                OutputCheck { text: format!("it is {answer}"), waits: false, line_number: 0 };
             commands.last_mut().unwrap().checks.push(proof);
-            LessonQuestion { text, options: options.collect(), answer }
+            LessonQuestion { text: Prose::line(&text), options: options.collect(), answer }
         });
-        LessonStep { text, question, commands, why, node_order: None }
+        LessonStep { text, question, commands, why: blocks(&why), node_order: None }
     })
 }
 
@@ -170,8 +230,9 @@ fn write(lesson: &mut Lesson, indent: &str) -> String {
     let fence = if indent.is_empty() { "```\n" } else { "" };
     let mut page = format!("# {}\n\n", lesson.heading());
     for LessonStep { text, question, commands, why, .. } in &mut lesson.steps {
-        page += &format!("{text}\n\n");
+        page += &format!("{}\n\n", source(text));
         if let Some(LessonQuestion { text, options, .. }) = question {
+            let options = Vec::from_iter(options.iter().map(Prose::to_string));
             page += &format!("? {text}\n- {}\n\n", options.join("\n- "));
         }
 
@@ -179,13 +240,14 @@ fn write(lesson: &mut Lesson, indent: &str) -> String {
         for command in commands {
             command.line_number = page.matches('\n').count() + 1;
             page += &format!("{indent}$ {}\n", command.line);
-            for OutputCheck { text, waits } in &command.checks {
+            for OutputCheck { text, waits, line_number } in &mut command.checks {
+                *line_number = page.matches('\n').count() + 1;
                 page += &format!("{indent}{} {text}\n", if *waits { '~' } else { '>' });
             }
         }
         page += &format!("{fence}\n{why}\n\n");
     }
-    page + &lesson.end + "\n\n---\n    only for readers\n"
+    page + &source(&lesson.end) + "\n\n---\n    only for readers\n"
 }
 
 /// Lines that are likely to confuse the parser when they are shuffled.
@@ -213,9 +275,9 @@ proptest! {
             Ok(lesson) => {
                 let commands = lesson.steps.iter().flat_map(|step| &step.commands);
                 let read: usize = commands.map(|command| 1 + command.checks.len()).sum();
-                let is_indented = |line: &&str| line.starts_with("    ") && !line.trim().is_empty();
+                let is_indented = |line: &&str| ["    $", "    >", "    ~"].iter().any(|start| line.starts_with(start));
                 prop_assert_eq!(read, page.lines().filter(is_indented).count());
-                Screen::for_stdout().render_text(&lesson.prose_texts().join("\n"));
+                for text in lesson.prose_texts() { Screen::for_stdout().render(text); }
             }
         }
     }

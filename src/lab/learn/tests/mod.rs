@@ -66,7 +66,9 @@ fn built_in_lessons_are_valid_listed_and_short() {
         let mut commands = lesson.steps.iter().flat_map(|step| &step.commands);
         assert!(commands.all(|command| !command.line.contains(" #")), "{number} fails in zsh");
 
-        let words = lesson.prose_texts().join(" ").split_whitespace().count();
+        let texts =
+            lesson.prose_texts().into_iter().map(Prose::plain_text).chain([lesson.title.clone()]);
+        let words: usize = texts.map(|text| text.split_whitespace().count()).sum();
         assert!(words <= 280, "lesson {number} has {words} words");
     }
 }
@@ -116,7 +118,7 @@ fn checks_match_whole_words_in_any_white_space() {
 
 #[test]
 fn guess_is_a_number_a_first_word_or_the_code() {
-    let options = ["Yes: `stored`", "No: `nothing was written`", "`9`"].map(str::to_owned);
+    let options = ["Yes: `stored`", "No: `nothing was written`", "`9`"].map(Prose::line);
     let guess = |line| chosen_option(&options, line);
 
     assert_eq!(

@@ -6,17 +6,15 @@ use crate::lab::lessons::lesson::built_in;
 use crate::toolkit::error::{EXPLAIN_TOPICS, UNKNOWN_OUTCOME_TOPIC};
 use crate::toolkit::glossary::find_problem;
 use crate::toolkit::glossary::{find, glossary_entries};
-use crate::toolkit::output::screen::{Markup, spans_of_kind};
+use crate::toolkit::output::prose::Markup;
 
 #[test]
 fn marked_words_are_in_the_glossary() {
     for lesson in built_in() {
-        for word in lesson
-            .prose_texts()
-            .into_iter()
-            .flat_map(|text| spans_of_kind(text, Markup::GlossaryTerm))
+        for word in
+            lesson.prose_texts().into_iter().flat_map(|text| text.texts_with(&Markup::Emphasis))
         {
-            assert!(lesson.words.contains_key(word), "{}: {word}", lesson.heading());
+            assert!(lesson.words.contains_key(&word), "{}: {word}", lesson.heading());
         }
     }
 

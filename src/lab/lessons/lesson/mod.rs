@@ -16,6 +16,7 @@ use serde::Serialize;
 
 use super::goal::GoalCheck;
 use crate::toolkit::CliError;
+use crate::toolkit::output::prose::Prose;
 pub(crate) use parser::parse;
 
 /// The maximum size of a lesson file.
@@ -85,7 +86,6 @@ fn error<T>(line: usize, reason: impl Into<String>) -> Result<T, LessonError> {
     Err(LessonError { line, reason: reason.into() })
 }
 
-/// A parsed lesson. Its prose uses the inline markup of [`crate::toolkit::output::screen`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub(crate) struct Lesson {
     /// The number before the title, if the heading has one.
@@ -101,14 +101,14 @@ pub(crate) struct Lesson {
     pub(crate) steps: Vec<LessonStep>,
     pub(crate) challenge: Option<Challenge>,
     /// The text after the last step, or after the challenge is solved.
-    pub(crate) end: String,
+    pub(crate) end: Prose,
 }
 
 /// A problem that the learner solves after the steps of a lesson.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(crate) struct Challenge {
-    pub(crate) goal: String,
-    pub(crate) hints: Vec<String>,
+    pub(crate) goal: Prose,
+    pub(crate) hints: Vec<Prose>,
     #[serde(skip)]
     pub(crate) check: GoalCheck,
     /// The commands that `a3 learn --check` runs to reach the goal. Never empty.
@@ -122,12 +122,12 @@ pub(crate) struct Challenge {
 /// Commands that run together, with the text around them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub(crate) struct LessonStep {
-    pub(crate) text: String,
+    pub(crate) text: Prose,
     pub(crate) question: Option<LessonQuestion>,
     /// The step's commands. Never empty.
     pub(crate) commands: Vec<LessonCommand>,
     /// The explanation of the result.
-    pub(crate) why: String,
+    pub(crate) why: Prose,
     /// Changes which nodes the lesson's names stand for, once the commands have run.
     #[serde(skip)]
     pub(crate) node_order: Option<NodeOrder>,
@@ -147,8 +147,8 @@ pub(crate) enum NodeOrder {
 /// A question that the learner answers before the commands run.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub(crate) struct LessonQuestion {
-    pub(crate) text: String,
-    pub(crate) options: Vec<String>,
+    pub(crate) text: Prose,
+    pub(crate) options: Vec<Prose>,
     /// The index of the correct option, which is derived from the step's expected output.
     pub(crate) answer: usize,
 }
@@ -169,6 +169,9 @@ pub(crate) struct OutputCheck {
     pub(crate) text: String,
     /// Whether the command is retried until its output contains the text.
     pub(crate) waits: bool,
+    /// The 1-based line number in the lesson file.
+    #[serde(skip)]
+    pub(crate) line_number: usize,
 }
 
 impl Lesson {
@@ -177,19 +180,19 @@ impl Lesson {
         self.number.map_or_else(|| self.title.clone(), |number| format!("{number}. {}", self.title))
     }
 
-    /// Returns all the prose that the learner reads, which excludes the commands.
-    pub(crate) fn prose_texts(&self) -> Vec<&str> {
-        let mut texts = vec![self.title.as_str()];
+    /// Returns all the prose that the learner reads, which excludes the title and the commands.
+    pub(crate) fn prose_texts(&self) -> Vec<&Prose> {
+        let mut texts = Vec::new();
         for LessonStep { text, question, why, .. } in &self.steps {
             texts.push(text);
             if let Some(LessonQuestion { text, options, .. }) = question {
-                texts.extend(std::iter::once(text).chain(options).map(String::as_str));
+                texts.extend(std::iter::once(text).chain(options));
             }
             texts.push(why);
         }
 
         if let Some(Challenge { goal, hints, .. }) = &self.challenge {
-            texts.extend(std::iter::once(goal).chain(hints).map(String::as_str));
+            texts.extend(std::iter::once(goal).chain(hints));
         }
         texts.push(&self.end);
         texts

@@ -11,7 +11,7 @@ use super::{
 };
 use crate::lab::lessons::goal::GoalCheck;
 use crate::toolkit::glossary;
-use crate::toolkit::output::screen::{Markup, spans_of_kind, without_links};
+use crate::toolkit::output::prose::{Markup, Prose, ProseParser};
 
 /// A question has at most nine options, so that a single digit can select one.
 const OPTIONS_MAX: usize = 9;
@@ -19,7 +19,7 @@ const SOLUTION_MARKER: &str = "<details><summary>Solution</summary>";
 const MISSING_TITLE: &str = "a lesson must begin with its title, such as `# Two writers`";
 
 pub(crate) fn parse(text: &str) -> Result<Lesson, LessonError> {
-    let mut parser = LessonParser::default();
+    let mut parser = LessonParser { prose: ProseParser::for_page(text), ..LessonParser::default() };
     for (number, element) in scan(text)? {
         parser.read(number, element)?;
     }
@@ -47,8 +47,16 @@ impl PageSection {
     }
 }
 
+/// The source of a question whose commands have not been read yet.
+struct QuestionSource {
+    line_number: usize,
+    text: String,
+    options: Vec<String>,
+}
+
 #[derive(Default)]
-struct LessonParser {
+struct LessonParser<'a> {
+    prose: ProseParser<'a>,
     section: PageSection,
     title_line: Option<usize>,
     /// The line of a hint or solution that comes after the latest step, but before any check.
@@ -59,18 +67,23 @@ struct LessonParser {
     summary: String,
     has_solution_section: bool,
     lesson: Lesson,
-    /// The paragraphs since the last step.
+    /// The source of the paragraphs since the last step. A whole list counts as one paragraph.
     paragraphs: Vec<String>,
-    /// The question for the next step, with its line number.
-    question: Option<(usize, LessonQuestion)>,
+    /// Whether the last paragraph ends with a list, which an indented line may continue.
+    is_in_list: bool,
+    question: Option<QuestionSource>,
     /// The commands of the step that is being read.
     commands: Vec<LessonCommand>,
     /// Whether the previous line was prose, which the next line may continue.
     is_in_paragraph: bool,
 }
 
-impl LessonParser {
+impl LessonParser<'_> {
     fn read(&mut self, number: usize, element: PageElement) -> Result<(), LessonError> {
+        let element = match element {
+            PageElement::Indented(line) if self.continues_list(&line) => PageElement::Prose(line),
+            element => element,
+        };
         if !matches!(element, PageElement::Prose(_) | PageElement::Comment(_)) {
             self.is_in_paragraph = false;
         }
@@ -81,25 +94,34 @@ impl LessonParser {
             PageElement::Prose(text) if self.title_line.is_none() => self.read_title(number, &text),
             _ if self.title_line.is_none() => error(number, MISSING_TITLE),
             PageElement::Prose(text) => self.read_prose(number, &text),
-            PageElement::Code(text) => self.read_transcript(number, &text),
+            PageElement::FencedCode(text) | PageElement::Indented(text) => {
+                self.read_transcript(number, text.trim())
+            }
             PageElement::Details(summary) => self.open_details(number, summary),
             PageElement::DetailsEnd => self.close_details(),
         }
     }
 
+    /// Whether an indented line belongs to a list, rather than to a step that follows the list.
+    fn continues_list(&self, line: &str) -> bool {
+        self.is_in_list && !line.trim_start().starts_with(['$', '>', '~'])
+    }
+
     fn read_title(&mut self, number: usize, line: &str) -> Result<(), LessonError> {
-        let Some(heading) = line.strip_prefix("# ").map(str::trim) else {
+        let Some(heading) = line.trim().strip_prefix("# ").map(str::trim) else {
             return error(number, MISSING_TITLE);
         };
 
         let numbered = heading.split_once(". ").and_then(|(n, rest)| Some((n.parse().ok()?, rest)));
         self.lesson.number = numbered.map(|(n, _)| n);
-        self.lesson.title = numbered.map_or(heading, |(_, title)| title).to_owned();
+        self.lesson.title =
+            self.prose.line(numbered.map_or(heading, |(_, title)| title)).plain_text();
         self.title_line = Some(number);
         Ok(())
     }
 
-    fn read_prose(&mut self, number: usize, text: &str) -> Result<(), LessonError> {
+    fn read_prose(&mut self, number: usize, line: &str) -> Result<(), LessonError> {
+        let text = line.trim();
         let is_stray_check = !self.commands.is_empty() && text.starts_with('>');
         if is_stray_check || ["$ ", "$a3 ", "~ "].iter().any(|s| text.starts_with(s)) {
             let advice = "put commands and checks between ``` lines, or indent them by four spaces";
@@ -109,7 +131,7 @@ impl LessonParser {
 
         let is_image = text.starts_with("![") && text.ends_with(')');
         let continues = std::mem::replace(&mut self.is_in_paragraph, !is_image);
-        if is_image { Ok(()) } else { self.read_text(number, text, continues) }
+        if is_image { Ok(()) } else { self.read_text(number, line, continues) }
     }
 
     fn read_comment(&mut self, number: usize, text: &str) -> Result<(), LessonError> {
@@ -198,14 +220,15 @@ impl LessonParser {
     fn end_section(&mut self) {
         let text = self.take_text();
         match (self.section, &mut self.lesson.challenge) {
-            (PageSection::Goal, Some(challenge)) => append_paragraphs(&mut challenge.goal, &text),
+            (PageSection::Goal, Some(challenge)) => challenge.goal.append(text),
             (PageSection::Hint, Some(challenge)) => challenge.hints.push(text),
-            _ => append_paragraphs(&mut self.lesson.end, &text),
+            _ => self.lesson.end.append(text),
         }
     }
 
     /// Reads a command or an output check from a code block.
     fn read_transcript(&mut self, line_number: usize, line: &str) -> Result<(), LessonError> {
+        self.is_in_list = false;
         let (marker, text) = line.split_once([' ', '\t']).unwrap_or_default();
         let text = text.trim_start().to_owned();
 
@@ -217,7 +240,7 @@ impl LessonParser {
                 self.commands.push(LessonCommand { line: text, checks: Vec::new(), line_number });
             }
             (">" | "~", Some(command)) => {
-                command.checks.push(OutputCheck { text, waits: marker == "~" });
+                command.checks.push(OutputCheck { text, waits: marker == "~", line_number });
             }
             (">" | "~", None) => return error(line_number, "a check must follow a `$` command"),
             _ => {
@@ -229,10 +252,10 @@ impl LessonParser {
     }
 
     /// Reads a line of prose. `continues` is true if it directly follows another line of prose.
-    fn read_text(&mut self, number: usize, text: &str, continues: bool) -> Result<(), LessonError> {
-        let item = text.strip_prefix("- ");
-        if let Some((_, question)) = &mut self.question {
-            match item {
+    fn read_text(&mut self, number: usize, line: &str, continues: bool) -> Result<(), LessonError> {
+        let text = line.trim();
+        if let Some(question) = &mut self.question {
+            match text.strip_prefix("- ") {
                 Some(option) => question.options.push(option.trim_start().to_owned()),
                 None if continues && !text.starts_with("? ") => {
                     let last = question.options.last_mut().unwrap_or(&mut question.text);
@@ -242,27 +265,43 @@ impl LessonParser {
             }
         } else if let Some(text) = text.strip_prefix("? ") {
             let text = text.trim_start().to_owned();
-            self.question = Some((number, LessonQuestion { text, ..LessonQuestion::default() }));
-        } else if continues && let Some(paragraph) = self.paragraphs.last_mut() {
-            paragraph.push(if item.is_some() { '\n' } else { ' ' });
-            paragraph.push_str(text);
+            self.question = Some(QuestionSource { line_number: number, text, options: Vec::new() });
+            self.is_in_list = false;
         } else {
-            let summary = std::mem::take(&mut self.summary);
-            self.paragraphs.push(format!("{summary} {text}").trim_start().to_owned());
+            self.add_to_paragraphs(line, continues);
         }
         Ok(())
     }
 
+    fn add_to_paragraphs(&mut self, line: &str, continues: bool) {
+        let is_item = self.prose.blocks(line).starts_with_list();
+        let stays_in_list =
+            self.is_in_list && (continues || is_item || line.starts_with([' ', '\t']));
+        self.is_in_list = is_item || stays_in_list;
+
+        match self.paragraphs.last_mut() {
+            Some(paragraph) if continues => paragraph.extend(["\n", line]),
+            Some(list) if stays_in_list => list.extend(["\n\n", line]),
+            _ => self.paragraphs.push(format!("{}\n{line}", std::mem::take(&mut self.summary))),
+        }
+    }
+
     /// Consumes the paragraphs collected since the previous step. The first one is stored as that
-    /// step's explanation, and the rest are returned.
-    fn take_text(&mut self) -> String {
-        let mut paragraphs = self.paragraphs.drain(..).map(|text| without_links(&text));
+    /// step's explanation, unless it is the heading of what follows. The rest are returned.
+    fn take_text(&mut self) -> Prose {
+        let paragraphs = std::mem::take(&mut self.paragraphs);
+        self.is_in_list = false;
+
         if self.section == PageSection::Steps
             && let Some(step) = self.lesson.steps.last_mut()
+            && let Some((first, rest)) = paragraphs.split_first()
+            && let why = self.prose.blocks(first)
+            && !why.starts_with_heading()
         {
-            step.why = paragraphs.next().unwrap_or_default();
+            step.why = why;
+            return self.prose.blocks(&rest.join("\n\n"));
         }
-        paragraphs.collect::<Vec<_>>().join("\n\n")
+        self.prose.blocks(&paragraphs.join("\n\n"))
     }
 
     /// Completes the step whose commands have been read, if there is one.
@@ -284,9 +323,8 @@ impl LessonParser {
         let text = self.take_text();
         let commands = std::mem::take(&mut self.commands);
         let mut step = LessonStep { text, commands, ..LessonStep::default() };
-        if let Some((number, question)) = self.question.take() {
-            let answer = parse_answer(number, &question.options, &step.commands)?;
-            step.question = Some(LessonQuestion { answer, ..question });
+        if let Some(question) = self.question.take() {
+            step.question = Some(question.parse(&self.prose, &step.commands)?);
         }
         self.lesson.steps.push(step);
         self.early_hint_line = None;
@@ -306,8 +344,8 @@ impl LessonParser {
         }
 
         self.end_step()?;
-        if let Some((number, _)) = self.question {
-            return error(number, "commands must follow a question's options");
+        if let Some(question) = &self.question {
+            return error(question.line_number, "commands must follow a question's options");
         }
         if self.lesson.steps.is_empty() {
             return error(title_line, "the lesson has no command: put `$ COMMAND` in a code block");
@@ -321,31 +359,36 @@ impl LessonParser {
             return error(*line_number, reason);
         }
 
-        let words = self
-            .lesson
-            .prose_texts()
-            .into_iter()
-            .flat_map(|text| spans_of_kind(text, Markup::GlossaryTerm));
-        let words = words.filter_map(|w| Some((w.to_owned(), glossary::find(w)?.word.clone())));
-        Ok(Lesson { words: words.collect(), ..self.lesson })
+        let texts = self.lesson.prose_texts();
+        let marked = texts.iter().flat_map(|text| text.texts_with(&Markup::Emphasis));
+        let words =
+            marked.filter_map(|word| Some((word.clone(), glossary::find(&word)?.word.clone())));
+        self.lesson.words = words.collect();
+        Ok(self.lesson)
     }
 }
 
-fn append_paragraphs(text: &mut String, paragraphs: &str) {
-    if !text.is_empty() && !paragraphs.is_empty() {
-        text.push_str("\n\n");
+impl QuestionSource {
+    fn parse(
+        &self,
+        parser: &ProseParser<'_>,
+        step: &[LessonCommand],
+    ) -> Result<LessonQuestion, LessonError> {
+        let options = Vec::from_iter(self.options.iter().map(|option| parser.line(option)));
+        let answer = parse_answer(self, &options, step)?;
+        Ok(LessonQuestion { text: parser.line(&self.text), options, answer })
     }
-    text.push_str(paragraphs);
 }
 
 /// Determines a question's correct answer, which is the one option that appears in the step's last
 /// line of expected output. If an option contains code in backticks, only its last piece of code
 /// has to appear.
 fn parse_answer(
-    line: usize,
-    options: &[String],
+    source: &QuestionSource,
+    options: &[Prose],
     step: &[LessonCommand],
 ) -> Result<usize, LessonError> {
+    let line = source.line_number;
     if !(2..=OPTIONS_MAX).contains(&options.len()) {
         let form = "each on a line that begins with `- `";
         return error(line, format!("a question needs 2 to {OPTIONS_MAX} options, {form}"));
@@ -359,9 +402,13 @@ fn parse_answer(
         );
     };
 
-    let is_match = |index: &usize| {
-        let option = &options[*index];
-        contains_words(text, spans_of_kind(option, Markup::Code).last().unwrap_or(option))
+    let is_match = |&index: &usize| match options[index].texts_with(&Markup::Code).last() {
+        Some(code) => contains_words(text, code),
+        // An option may quote output that only looks like markup, such as `__init__`.
+        None => {
+            contains_words(text, &options[index].plain_text())
+                || contains_words(text, &source.options[index])
+        }
     };
     match (0..options.len()).filter(is_match).collect::<Vec<_>>()[..] {
         [answer] => Ok(answer),

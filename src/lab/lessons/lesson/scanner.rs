@@ -1,13 +1,16 @@
 //! Splits a lesson's Markdown into prose, code, comments and collapsible sections.
 //!
 //! Authors preview their lessons on GitHub, so comments and tags are recognized wherever GitHub
-//! accepts them: within a line or across several, and in any letter case. A CommonMark parser would
-//! not do, because lessons may have an indented command directly below a paragraph or a list.
+//! accepts them: within a line or across several, and in any letter case. A CommonMark parser reads
+//! only the prose that is found here, because lessons may have an indented command directly below a
+//! paragraph or a list.
 
 use super::{LessonError, error};
 
 /// Ends the lesson. Anything after this line, such as links, is only for readers of the file.
 const END_MARKER: &str = "---";
+const HARD_BREAK: &str = "  ";
+const CODE_INDENT: usize = 4;
 const COMMENT_START: &str = "<!--";
 const COMMENT_END: &str = "-->";
 /// The longest HTML tag that is recognized, including its attributes.
@@ -17,9 +20,11 @@ const TAG_BYTES_MAX: usize = 256;
 pub(super) enum PageElement {
     /// A line without prose, which ends a paragraph.
     Break,
+    /// A line of prose, with the spaces at its ends that matter to CommonMark.
     Prose(String),
-    /// A line of a fenced or indented code block.
-    Code(String),
+    FencedCode(String),
+    /// A line of code, unless it continues a list. It includes its indentation.
+    Indented(String),
     Comment(String),
     /// The start of a collapsible section, with the text of its summary.
     Details(String),
@@ -29,14 +34,15 @@ pub(super) enum PageElement {
 /// Returns the elements of a page, each with the number of the line on which it begins. Lines may
 /// end with CRLF, and the text may begin with a byte order mark.
 pub(super) fn scan(text: &str) -> Result<Vec<(usize, PageElement)>, LessonError> {
-    let mut lines = (1..).zip(text.trim_start_matches('\u{feff}').lines().map(str::trim_end));
+    let mut lines = (1..).zip(text.trim_start_matches('\u{feff}').lines());
     let mut scanner = PageScanner::default();
     for (number, line) in lines.by_ref() {
-        if line == END_MARKER && scanner.open_comment.is_none() {
+        if line.trim_end() == END_MARKER && scanner.open_comment.is_none() {
             break;
         }
         scanner.line_number = number;
-        scanner.read_line(line)?;
+        scanner.has_hard_break = line.ends_with(HARD_BREAK);
+        scanner.read_line(line.trim_end())?;
     }
 
     if let Some((number, _)) = lines.find(|(_, line)| line.trim_start().starts_with("$ ")) {
@@ -50,6 +56,9 @@ pub(super) fn scan(text: &str) -> Result<Vec<(usize, PageElement)>, LessonError>
 struct PageScanner {
     elements: Vec<(usize, PageElement)>,
     line_number: usize,
+    /// The number of spaces before the current line's prose.
+    indent: usize,
+    has_hard_break: bool,
     /// The prose or the summary that is being read.
     text: String,
     /// The first line of the current comment, and its text so far.
@@ -68,20 +77,25 @@ impl PageScanner {
         }
 
         let text = line.trim_start();
+        let indent = line.len() - line.trim_start_matches(' ').len();
+        self.indent = if indent < CODE_INDENT { indent } else { 0 };
+
         let starts_with_tag = self.open_fence_line.is_none() && SectionTag::split(text).is_some();
         if text.is_empty() || starts_with_tag || self.is_inside_markup() {
             return self.read_markup(text);
         }
 
-        let is_indented = line.starts_with("    ") || line.starts_with('\t');
+        let is_indented = indent >= CODE_INDENT || line.starts_with('\t');
         if !is_indented && (text.starts_with("```") || text.starts_with("~~~")) {
             if text.contains("$ ") {
                 return error(self.line_number, "a code fence must be on a line of its own");
             }
             self.open_fence_line = self.open_fence_line.xor(Some(self.line_number));
             self.push(PageElement::Break);
-        } else if is_indented || self.open_fence_line.is_some() {
-            self.push(PageElement::Code(text.to_owned()));
+        } else if self.open_fence_line.is_some() {
+            self.push(PageElement::FencedCode(text.to_owned()));
+        } else if is_indented {
+            self.push(PageElement::Indented(line.to_owned() + self.line_end()));
         } else if text == COMMENT_END {
             return error(self.line_number, "no comment is open here; comments cannot be nested");
         } else {
@@ -173,7 +187,15 @@ impl PageScanner {
 
     fn end_prose(&mut self) {
         let text = self.take_text();
-        self.push(if text.is_empty() { PageElement::Break } else { PageElement::Prose(text) });
+        if text.is_empty() {
+            self.push(PageElement::Break);
+        } else {
+            self.push(PageElement::Prose(" ".repeat(self.indent) + &text + self.line_end()));
+        }
+    }
+
+    fn line_end(&self) -> &'static str {
+        if self.has_hard_break { HARD_BREAK } else { "" }
     }
 
     fn take_text(&mut self) -> String {
@@ -232,6 +254,8 @@ impl SectionTag {
 
 /// Returns the length of the code span that `text` begins with. Tags in such a span are plain text.
 fn code_span_len(text: &str) -> Option<usize> {
-    let (_, after) = text.strip_prefix('`')?.split_once('`')?;
+    let rest = text.strip_prefix('`')?.trim_start_matches('`');
+    let backticks = &text[..text.len() - rest.len()];
+    let after = rest.split_once(backticks).map_or(rest, |(_, after)| after);
     Some(text.len() - after.len())
 }
