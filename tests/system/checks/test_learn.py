@@ -18,7 +18,7 @@ from typing import Any
 
 from browser import Browser, browsing, check_accessible, screenshot
 from cluster import ROOT, Cluster, adjacent_ports, check, debian, note, program, run, say, spawn, wait_until
-from dev_console import DEADLINE, LAPTOP, NODES, Dev, Locator, Page, dev_cluster, go, inject, opened, passes, press
+from dev_console import DEADLINE, LAPTOP, NODES, Dev, Locator, Page, dev_cluster, drawn, go, inject, opened, passes, press
 
 # A short lesson with a fault and a question.
 LESSON = 4
@@ -55,11 +55,6 @@ def healed(page: Page) -> None:
 def cut_off(page: Page, node: int) -> None:
     inject(page, node, "Cut off")
     page.get_by_role("button", name="Reconnect").wait_for()
-
-
-def drawn(page: Page, sentence: str) -> Locator:
-    """Returns the timeline events whose description matches the pattern."""
-    return page.locator(".stage:visible [data-event] > title", has_text=re.compile(sentence))
 
 
 def request(page: Page, method: str, node: int = 1, level: str = "quorum") -> None:

@@ -9,7 +9,7 @@ import pytest
 from browser import browsing, check_accessible, screenshot
 from cluster import wait_until
 from dev_cluster import dev_cluster
-from test_learn import DEADLINE, drawn, opened, passes
+from dev_console import DEADLINE, drawn, opened, passes
 
 ONLY_DEJAVU = "<fontconfig><dir>/usr/share/fonts/truetype/dejavu</dir><cachedir>{cache}</cachedir></fontconfig>"
 
@@ -131,7 +131,7 @@ def test_lane_labels() -> None:
 
         views = page.locator(".stage:visible").evaluate(VIEWS)
 
-        assert {"deleted", "WWWWWW v2", "expired"} <= {view["label"] for view in views}
         for view in views:
             assert view["bands"] == 1, view
             assert view["fits"], view
+        assert {"deleted", "WWWWWW v2", "expired"} <= {view["label"] for view in views}

@@ -3,6 +3,7 @@
 import contextlib
 import json
 import os
+import re
 import subprocess
 import tempfile
 from collections.abc import Iterator
@@ -83,6 +84,11 @@ def go(page: Page, view: str) -> None:
 def inject(page: Page, node: int, fault: str) -> None:
     page.get_by_role("combobox", name="Selected node").select_option(str(node))
     press(page, fault)
+
+
+def drawn(page: Page, sentence: str) -> Locator:
+    """Returns the timeline events whose description matches the pattern."""
+    return page.locator(".stage:visible [data-event] > title", has_text=re.compile(sentence))
 
 
 def passes(slide: Locator) -> bool:
