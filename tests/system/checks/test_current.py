@@ -9,7 +9,7 @@ import re
 from playwright.sync_api import expect
 
 from browser import browsing, check_accessible, screenshot
-from cluster import Cluster, wait_until
+from cluster import Client, Cluster, wait_until
 from dev_cluster import dev_cluster
 
 # The number of seconds to wait for anything. It allows for an overloaded machine.
@@ -17,10 +17,9 @@ DEADLINE = 60
 SMALL_LAPTOP = {"width": 1366, "height": 650}
 PHONE = {"width": 360, "height": 740}
 
-expect.set_options(timeout=DEADLINE * 1000)
-
 
 def opened(browser, port, view):
+    expect.set_options(timeout=DEADLINE * 1000)
     page = browser.page(viewport=SMALL_LAPTOP)
     page.set_default_timeout(DEADLINE * 1000)
     page.goto(f"http://127.0.0.1:{port}/#{view}")
@@ -65,15 +64,15 @@ def test_faults():
         expect(page.locator("#health")).to_contain_text("healthy")
 
 
-def test_read_only_token(monkeypatch):
+def test_read_only_token():
     """A token that cannot heal sees the faults, but no button."""
     with dev_cluster("--secure", "--nodes", "2") as dev, browsing() as browser:
-        monkeypatch.setenv("CLUSTER_CA", str(dev.directory / "cluster.pem"))
-        token = dev.a3("n1", "token", "create", "reader", "--read", "pub/").stdout.strip()
+        Client.token = (dev.directory / "admin.token").read_text().strip()
+        token = dev.ask("n1", "POST", "/tokens", json.dumps({"name": "guest", "read": ["pub/"]})).json()["token"]
         dev.dev("slow", "n2", "20ms")
 
         page = opened(browser, dev.port, "cluster")
-        page.get_by_label("Access token").fill(token)
+        page.locator("#token").fill(token)
         page.keyboard.press("Enter")
 
         bar = page.get_by_role("complementary", name="Injected faults")
