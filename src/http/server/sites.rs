@@ -80,7 +80,19 @@ pub(in crate::http) fn is_allowed<B>(request: &Request<B>, allowed: &[HeaderValu
     // which only asks for permission.
     let is_navigation = dest == Some(b"document");
     let is_preflight = request.method() == Method::OPTIONS;
-    is_preflight || (is_safe_method(request.method()) && (is_cheap || is_navigation))
+    let is_harmless_read = is_cheap || is_navigation || may_be_own_script(request);
+    is_preflight || (is_safe_method(request.method()) && is_harmless_read)
+}
+
+/// Whether the console or Swagger UI may be loading one of its own files through a proxy.
+///
+/// Browsers send `Origin` when they load a module. Over plain HTTP they send no `Sec-Fetch-Site`,
+/// so if the proxy has replaced `Host`, our own page looks like another site. These files are
+/// public, and any site can already request them without `Origin`.
+fn may_be_own_script<B>(request: &Request<B>) -> bool {
+    let path = request.uri().path();
+    let is_static_file = path.starts_with("/console/") || path.starts_with("/swagger-ui/");
+    is_static_file && !request.headers().contains_key(&SEC_FETCH_SITE)
 }
 
 /// Returns the origin of a request, if CORS_ORIGINS lists it.
@@ -175,6 +187,21 @@ mod tests {
         let form =
             [("sec-fetch-site", "cross-site"), ("sec-fetch-dest", "document"), ("origin", "null")];
         assert!(!allows("POST", "/backup", &form));
+    }
+
+    #[test]
+    fn own_scripts_load_through_a_proxy_that_replaces_the_host() {
+        let proxied = [("origin", "http://proxy.example")];
+        let other_site = [("origin", "https://evil.example"), ("sec-fetch-site", "cross-site")];
+
+        for path in ["/console/app.js", "/console/dev/views.js", "/swagger-ui/start.js"] {
+            assert!(allows("GET", path, &proxied), "{path}");
+            assert!(!allows("POST", path, &proxied), "{path}");
+            assert!(!allows("GET", path, &other_site), "{path}");
+        }
+        for path in ["/", "/openapi.json", "/export", "/cluster/events"] {
+            assert!(!allows("GET", path, &proxied), "{path}");
+        }
     }
 
     #[test]
