@@ -51,7 +51,7 @@ export function viewer(record) {
 }
 
 /** Indents valid JSON token by token, because parsing would round large numbers. @param {string} json */
-function indented(json) {
+export function indented(json) {
   let depth = 0;
   const newLine = () => `\n${"  ".repeat(Math.min(depth, 40))}`;
   return json.replace(/"[^"\\]*(?:\\.[^"\\]*)*"|\{\s*\}|\[\s*\]|[{}[\],:]|\s+/g, token => {

@@ -4,16 +4,19 @@
  * All addresses are relative, so the page also works below the path of a proxy.
  */
 /* global SwaggerUIBundle */
+import { exactRequests, withPlainSlashes } from "./request.js";
+import { exactResponses } from "./response.js";
+import { tokenOwner } from "./token.js";
 
 const ROOT = new URL("..", location.href).href;
 /** These operations come first in their groups, in this order. The others keep theirs. */
 const FIRST = ["putValue", "getValue", "deleteValue", "listKeys", "headValue", "touchValue", "batch", "storeState"];
 /** These operations change the topology, so one click must not execute them. */
 const GUARDED = ["leaveCluster", "changeMember", "changeReplicationFactor", "abortChange", "recoverCluster"];
-/** Maximum size of a binary value that is shown as text, if it is one. */
-const TEXT_BYTES_MAX = 65_536;
 /** The type of a value that is typed in. Without the charset, a browser would later show `é` as `Ã©`. */
 const TEXT_TYPE = "text/plain; charset=utf-8";
+const KEY_HELP = "The key, exactly as it is spelled: up to 1024 bytes, which may include `/`, `%` and spaces.\n\n"
+  + "For the keys `.` and `..`, and for keys that are not UTF-8, use `POST /batch`.";
 
 /** @param {string} path */
 const json = async path => (await fetch(ROOT + path, { headers: { Accept: "application/json" } })).json();
@@ -21,7 +24,10 @@ const json = async path => (await fetch(ROOT + path, { headers: { Accept: "appli
 /** Prepares the description for the forms. @param {any} api @param {boolean} isSecured */
 function adapted(api, isSecured) {
   api.servers = [{ url: ROOT }];
-  if (!isSecured) {
+  if (isSecured) {
+    // The description makes the token optional, so every padlock would look as if one had been entered.
+    api.security = [{ bearer: [] }];
+  } else {
     delete api.security;
     delete api.components.securitySchemes;
     api.tags = api.tags.filter(tag => tag.name !== "tokens");
@@ -30,6 +36,7 @@ function adapted(api, isSecured) {
   for (const { parameters = [], requestBody, responses } of Object.values(api.paths).flatMap(Object.values)) {
     // Swagger UI would answer `ttl=60` with a regular expression, whereas the node explains the mistake.
     for (const { schema } of parameters) delete schema?.pattern;
+    parameters.forEach(describeUnencoded);
     // Swagger UI waits for the end of a response, so it asks for a document where it has the choice.
     if (responses[200]?.content?.["application/json"]) delete responses[200].content["text/event-stream"];
     if (!requestBody) continue;
@@ -42,6 +49,12 @@ function adapted(api, isSecured) {
   // These examples must not overwrite or delete the visitor's first value.
   for (const { parameters } of Object.values(api.paths["/tfstate/{key}"])) prefill(parameters, "key", "example.tfstate");
   return asOpenApi30(api);
+}
+
+/** Swagger UI percent-encodes what is typed, so the help must not ask the visitor to do it too. @param {any} parameter */
+function describeUnencoded(parameter) {
+  const isKeyInPath = parameter.name === "key" && parameter.in === "path";
+  parameter.description = isKeyInPath ? KEY_HELP : parameter.description?.replace(/,? percent-encoded| `\+` means a space\./g, "");
 }
 
 /** Converts the description to OpenAPI 3.0, whose references Swagger UI resolves much faster. @param {any} api */
@@ -101,18 +114,6 @@ function byImportance(a, b) {
   return rank(a) - rank(b);
 }
 
-/** Adds `-I` to the curl command of HEAD, which would otherwise wait for a body. @param {any} request */
-function withCurlOptions(request) {
-  if (request.method === "HEAD") request.curlOptions = ["-I"];
-  return request;
-}
-
-/** Returns the text in a binary value, or null. @param {Blob} blob @returns {Promise<string | null>} */
-async function textOf(blob) {
-  const text = blob.size <= TEXT_BYTES_MAX ? await blob.text() : null;
-  return text && !/[^\P{Cc}\s]|\uFFFD/u.test(text) ? text : null;
-}
-
 /** The plugin that changes parts of an operation. @param {any} system */
 function forVisitors({ React }) {
   const el = React.createElement;
@@ -145,17 +146,6 @@ function forVisitors({ React }) {
       const warning = el("p", { className: "note guard" }, "This changes the topology of the cluster. To go on, tick the box above.");
       return el(React.Fragment, null, GUARDED.includes(id) && warning, el(Original, props));
     },
-    // Swagger UI takes lines of JSON for one document, and offers what `curl -d` stored only as a file.
-    responseBody: Original => props => {
-      const { content, contentType } = props;
-      const [text, setText] = React.useState(null);
-      React.useEffect(() => {
-        setText(null);
-        if (content instanceof Blob && contentType === "application/octet-stream") textOf(content).then(setText);
-      }, [content, contentType]);
-      const isText = text !== null || /ndjson/.test(contentType);
-      return el(Original, isText ? { ...props, content: text ?? content, contentType: "text/plain" } : props);
-    },
   };
   return { wrapComponents };
 }
@@ -164,9 +154,9 @@ const [api, index] = await Promise.all([json("openapi.json"), json("")]);
 SwaggerUIBundle({
   dom_id: "#swagger-ui",
   spec: adapted(api, index.secured),
-  plugins: [forVisitors],
+  plugins: [forVisitors, exactRequests, tokenOwner, exactResponses],
   operationsSorter: byImportance,
-  requestInterceptor: withCurlOptions,
+  requestInterceptor: withPlainSlashes,
   deepLinking: true,
   tryItOutEnabled: true,
   defaultModelExpandDepth: 2,

@@ -38,6 +38,9 @@ fn serve_file(name: &str) -> Result<Response, Problem> {
     let (content_type, text) = match name {
         "index.html" => ("text/html", include_str!("../../console/swagger-ui/index.html")),
         "start.js" => ("text/javascript", include_str!("../../console/swagger-ui/start.js")),
+        "request.js" => ("text/javascript", include_str!("../../console/swagger-ui/request.js")),
+        "response.js" => ("text/javascript", include_str!("../../console/swagger-ui/response.js")),
+        "token.js" => ("text/javascript", include_str!("../../console/swagger-ui/token.js")),
         "style.css" => ("text/css", include_str!("../../console/swagger-ui/style.css")),
         _ => return bundled_file(name),
     };

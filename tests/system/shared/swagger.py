@@ -1,6 +1,7 @@
 """Drives Swagger UI like a visitor: stores a first value, and runs every example unmodified."""
 
 import json
+import pathlib
 import re
 from typing import Any, Self
 
@@ -21,6 +22,10 @@ class Operation:
         self.button = self.block.get_by_role("button", name="Execute")
         self.status = self.block.locator(".live-responses-table tbody .response-col_status")
         self.body = self.block.locator(".live-responses-table .microlight").first
+        self.text = self.block.locator("textarea")
+        self.file = self.block.locator("input[type=file]")
+        self.media_type = self.block.get_by_label("Request content type")
+        self.curl = self.block.locator(".curl")
 
     def __enter__(self) -> Self:
         self.block.locator(".opblock-summary-control").click()
@@ -31,14 +36,41 @@ class Operation:
         self.block.locator(".opblock-summary-control").click()
 
     def execute(self) -> int:
-        # Swagger UI picks up typed input after a short delay, so a click may come too early.
-        self.button.click(delay=400)
+        self.send()
         return int(self.status.inner_text().split()[0])
+
+    def send(self) -> None:
+        """Removes the previous response first, so that it cannot be mistaken for the new one."""
+        if self.status.count():
+            self.block.get_by_role("button", name="Clear").click()
+        self.button.click()
+
+    def parameter(self, name: str) -> Any:
+        return self.block.locator(f'tr[data-param-name="{name}"] :is(input, select)')
+
+    def download(self) -> tuple[str, bytes]:
+        """Returns the file name and the contents of the response's download."""
+        with self.page.expect_download() as started:
+            self.block.locator(".live-responses-table").get_by_text(re.compile("^Download")).click()
+        return started.value.suggested_filename, pathlib.Path(started.value.path()).read_bytes()
 
     def fits(self, *parts: Any) -> bool:
         """Whether these parts are on the screen together with the heading of the operation."""
         top = self.block.bounding_box()["y"]
         return all(box["y"] + box["height"] - top <= self.page.viewport_size["height"] for box in (part.bounding_box() for part in parts))
+
+
+def authorize(page: Any, token: str | None) -> None:
+    """Logs out if necessary, and enters the token if there is one."""
+    page.locator(".auth-wrapper > .authorize").click()
+    dialog = page.locator(".auth-container")
+    dialog.wait_for()
+    if dialog.get_by_text("Logout").count():
+        dialog.get_by_text("Logout").click()
+    if token:
+        dialog.locator("input").fill(token)
+        dialog.locator("button.authorize").click()
+    dialog.locator(".btn-done").click()
 
 
 def operations(page: Any) -> list[str]:
