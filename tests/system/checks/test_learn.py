@@ -772,6 +772,14 @@ def answer_as_stranger(headers: dict[str, str], route: Any) -> None:
     route.fulfill(headers=headers, json={"live": True})
 
 
+def opened_remotely(browser: Browser, url: str, dev: Dev) -> Page:
+    """Opens the console as if the cluster were on another machine, where the ports of n2 and n3 are out of reach."""
+    page = opened(browser, url)
+    for node in (2, 3):
+        page.context.route(f"{dev.url(node)}/**", lambda route: route.abort("connectionrefused"))
+    return page
+
+
 def test_forwarded(tmp_path: pathlib.Path) -> None:
     """With only one port forwarded, no link, button or lesson leaves the page."""
     debian("socat", "socat")
@@ -781,13 +789,10 @@ def test_forwarded(tmp_path: pathlib.Path) -> None:
         tunnel = spawn(["socat", f"TCP-LISTEN:{port},bind=127.0.0.1,reuseaddr,fork", f"TCP:127.0.0.1:{dev.port}"], tmp_path / "log")
         held.callback(tunnel.terminate)
         wait_until("the tunnel is open", lambda: Dev(port).ask({"do": "ls"}), DEADLINE)
-        stays_on_its_node(opened(browser, Dev(port).url(1)), dev)
+        stays_on_its_node(opened_remotely(browser, Dev(port).url(1), dev), dev)
 
         say("One port forwarded to the same port number")
-        page = opened(browser, dev.url(1))
-        for node in (2, 3):
-            page.context.route(f"{dev.url(node)}/**", lambda route: route.abort("connectionrefused"))
-        stays_on_its_node(page, dev)
+        stays_on_its_node(opened_remotely(browser, dev.url(1), dev), dev)
 
         say("All ports reachable")
         page = opened(browser, f"{dev.url(2)}/#cluster")
