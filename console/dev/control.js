@@ -130,9 +130,12 @@ export async function followLink(event) {
   const link = event.target.closest("a[href^='//']");
   if (!link) return;
   event.preventDefault();
-  const { href, host, target } = link;
-  if (await isReachable(href)) open(href, target || event.ctrlKey || event.metaKey ? "_blank" : "_self", "noopener");
-  else warn(`The node at ${host} is down, or your browser cannot reach it. ${FORWARD_ADVICE}`);
+  const { href, host, target } = link, isNewTab = target || event.ctrlKey || event.metaKey;
+  // The notice has links only if this node is going away, and then Back must not lead here.
+  const isFinal = !isNewTab && link.closest("#notice");
+  if (!await isReachable(href)) warn(`The node at ${host} is down, or your browser cannot reach it. ${FORWARD_ADVICE}`);
+  else if (isFinal) moveTo(href, now.snapshot.left ? "left" : "lost");
+  else open(href, isNewTab ? "_blank" : "_self", "noopener");
 }
 
 /**

@@ -4,13 +4,16 @@ Installs the same tools as the `console` check. Leaves screenshots under target/
 """
 
 import contextlib
+import json
 import pathlib
 import subprocess
 from collections.abc import Iterator
 
 from browser import browsing, check_accessible, screenshot
-from cluster import program, wait_until
+from cluster import Client, program, wait_until
+from dev_cluster import dev_cluster as secured_cluster
 from dev_console import DEADLINE, NODES, Dev, Page, dev_cluster, go, inject, opened, passes, press
+from test_console_tokens import sign_in
 
 ENDED = "This run of the lesson has ended"
 # The second step waits until the test writes `open`.
@@ -109,6 +112,20 @@ def test_selection() -> None:
         assert page.url == f"{dev.url(2)}/#network"
 
 
+def test_back_after_link() -> None:
+    """After following the notice's link away from a paused node, Back stays on a live one."""
+    with dev_cluster("--rf", str(NODES)) as dev, browsing() as browser:
+        page = opened(browser, f"{dev.url(1)}/#network")
+        go(page, "timeline")
+        dev.ask({"do": "pause", "node": 1}, node=2)
+
+        page.locator("#notice").get_by_role("link", name="n2").click()
+        page.wait_for_url(f"{dev.url(2)}/#timeline")
+        page.go_back()
+
+        assert page.url == f"{dev.url(2)}/#network"
+
+
 def test_two_tabs(tmp_path: pathlib.Path) -> None:
     """Tabs show the same run. A tab whose run was replaced says so, and leaves the new one alone."""
     with cluster_with_lesson(tmp_path) as dev, browsing() as browser:
@@ -169,6 +186,29 @@ def test_interruptions(tmp_path: pathlib.Path) -> None:
         page.wait_for_url(f"{dev.url(2)}/**")
         page.get_by_text("trying again").wait_for()
         page.request.put(f"{dev.url(2)}/kv/gate", data="open")
+        page.get_by_text("The gate is open.").wait_for()
+
+
+def test_new_token(tmp_path: pathlib.Path) -> None:
+    """A lesson disappears when its token is revoked, and goes on with the next token."""
+    lesson = tmp_path / "waiting.md"
+    lesson.write_text(WAITING_LESSON)
+    with secured_cluster("--secure", "--rf", str(NODES), "--lesson", str(lesson)) as cluster, browsing() as browser:
+        admin = Client.token = (cluster.directory / "admin.token").read_text().strip()
+        token = cluster.ask("n1", "POST", "/tokens", json.dumps({"name": "teacher", "admin": True})).json()["token"]
+        page = browser.page()
+        page.set_default_timeout(DEADLINE * 1000)
+        page.goto(f"http://127.0.0.1:{cluster.port}/#learn")
+        sign_in(page, token)
+        start_waiting(page)
+
+        assert cluster.ask("n1", "DELETE", f"/tokens/{token}").ok
+        page.locator("#token").wait_for()
+        assert "trying again" not in page.content()
+
+        sign_in(page, admin)
+        page.get_by_text("trying again").wait_for()
+        assert cluster.ask("n1", "PUT", "/kv/gate", "open").ok
         page.get_by_text("The gate is open.").wait_for()
 
 
