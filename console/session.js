@@ -103,6 +103,8 @@ function end(isSignOut, why) {
   hasEnded = true;
   // The old page stays in the window until the new one arrives, and the node may hang.
   for (const view of document.querySelectorAll("[role=tabpanel]")) view.replaceChildren();
+  // Selecting a view changes the address, which would cancel the reload.
+  document.body.inert = true;
   try {
     const remarks = endListeners.flatMap(listener => listener(isSignOut) ?? []);
     if (why) sessionStorage.setItem(REASON, [why, ...remarks].join(" "));
