@@ -32,7 +32,9 @@ export function create() {
   parts.map = el("div", {});
   parts.keys = el("div", {});
   parts.said = el("span", { role: "status" });
-  parts.compare = button("Compare now", () => compare(isListing));
+  parts.compare = button("Compare now", () => {
+    if (dueAt !== Infinity) compare(false);
+  });
   parts.name = button("List the keys that differ", () => compare(true));
   return panel("Are the copies in sync?", [
     el("p", { class: "quiet" }, "The page compares each pair of nodes that share keys. Writes in progress show as ≠ for a moment."),
