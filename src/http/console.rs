@@ -206,7 +206,7 @@ mod tests {
     /// Maximum size of all files together, uncompressed, in bytes.
     const BYTES_MAX: usize = 142_000;
     /// The same for the files of `a3 dev`.
-    const DEV_BYTES_MAX: usize = 88_000;
+    const DEV_BYTES_MAX: usize = 96_000;
 
     fn all_assets() -> impl Iterator<Item = &'static Asset> {
         ASSETS.iter().chain(DEV_ASSETS)

@@ -6,11 +6,10 @@ Installs the same tools as the `console` check. Leaves screenshots under target/
 import json
 import re
 
-from playwright.sync_api import expect
-
 from browser import browsing, check_accessible, screenshot
 from cluster import Client, Cluster, wait_until
 from dev_cluster import dev_cluster
+from playwright.sync_api import expect
 
 # The number of seconds to wait for anything. It allows for an overloaded machine.
 DEADLINE = 60
