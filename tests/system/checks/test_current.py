@@ -5,10 +5,12 @@ Installs the same tools as the `console` check. Leaves screenshots under target/
 
 import json
 import re
+from typing import Any
 
-from browser import browsing, check_accessible, screenshot
+from browser import Browser, browsing, check_accessible, screenshot
 from cluster import Client, Cluster, wait_until
-from dev_cluster import dev_cluster
+from console_page import Page
+from dev_cluster import DevCluster, dev_cluster
 from playwright.sync_api import expect
 
 # The number of seconds to wait for anything. It allows for an overloaded machine.
@@ -17,7 +19,7 @@ SMALL_LAPTOP = {"width": 1366, "height": 650}
 PHONE = {"width": 360, "height": 740}
 
 
-def opened(browser, port, view):
+def opened(browser: Browser, port: int, view: str) -> Page:
     expect.set_options(timeout=DEADLINE * 1000)
     page = browser.page(viewport=SMALL_LAPTOP)
     page.set_default_timeout(DEADLINE * 1000)
@@ -25,18 +27,18 @@ def opened(browser, port, view):
     return page
 
 
-def order(dev, **request):
+def order(dev: DevCluster, **request: object) -> Any:
     """Sends a request to `a3 dev`. Unlike a command, it does not wait for the nodes to notice."""
     answer = dev.ask("n1", "POST", "/dev", json.dumps(request), {"Content-Type": "application/json"})
     assert answer.ok, answer
     return answer.json()
 
 
-def events(dev, node):
+def events(dev: DevCluster, node: str) -> list[str]:
     return [f"{event['node']} {event['text']}" for event in dev.ask(node, "GET", "/cluster/events").json()["events"]]
 
 
-def test_faults():
+def test_faults() -> None:
     """Every view without fault buttons names the injected faults, and can heal them."""
     with dev_cluster() as dev, browsing() as browser:
         page = opened(browser, dev.port, "cluster")
@@ -63,7 +65,7 @@ def test_faults():
         expect(page.locator("#health")).to_contain_text("healthy")
 
 
-def test_read_only_token():
+def test_read_only_token() -> None:
     """A token that cannot heal sees the faults, but no button."""
     with dev_cluster("--secure", "--nodes", "2") as dev, browsing() as browser:
         Client.token = (dev.directory / "admin.token").read_text().strip()
@@ -80,7 +82,7 @@ def test_read_only_token():
         expect(bar.get_by_role("button")).to_have_count(0)
 
 
-def test_verdict():
+def test_verdict() -> None:
     """Healing withdraws its verdict as soon as a node goes or returns."""
     with dev_cluster() as dev, browsing() as browser:
         page = opened(browser, dev.port, "healing")
@@ -104,7 +106,7 @@ def test_verdict():
         expect(view.locator(".map")).not_to_contain_text(re.compile("unreachable|comparing"))
 
 
-def test_aborted_join():
+def test_aborted_join() -> None:
     """A join shows its progress and whom it waits for, and each member logs its start and its abort."""
     with dev_cluster("--rf", "3") as dev, browsing() as browser:
         page = opened(browser, dev.port, "cluster")
@@ -126,7 +128,7 @@ def test_aborted_join():
             assert not any("became a member" in line for line in events(dev, node))
 
 
-def test_own_node_leaves():
+def test_own_node_leaves() -> None:
     """The page says that its node has left, and links to the others."""
     with Cluster() as cluster, browsing() as browser:
         page = opened(browser, cluster.nodes[0].http, "cluster")
@@ -142,7 +144,7 @@ def test_own_node_leaves():
         screenshot(page, "current-left.png")
 
 
-def test_own_dev_node_leaves():
+def test_own_dev_node_leaves() -> None:
     """Under `a3 dev` the page moves on, and the faults of the node leave with it."""
     with dev_cluster() as dev, browsing() as browser:
         page = opened(browser, dev.port, "events")
@@ -157,7 +159,7 @@ def test_own_dev_node_leaves():
         screenshot(page, "current-events.png")
 
 
-def test_workload():
+def test_workload() -> None:
     """The clients' table has the totals of `a3 dev load`, and marks only the faults that took effect."""
     with dev_cluster("--rf", "3") as dev, browsing() as browser:
         page = opened(browser, dev.port, "network")
@@ -169,13 +171,13 @@ def test_workload():
         marks = order(dev, do="cut", node=3)["load"]["marks"]
         assert [mark["text"] for mark in marks] == ["cut n3"]
 
-        def results():
+        def results() -> Any:
             return order(dev, do="ls")["load"]["ways"][-1]
 
         wait_until("a write has an unknown outcome", lambda: results()["unknown"], DEADLINE)
         dev.dev("load", "off")
 
-        def shows_results():
+        def shows_results() -> bool:
             add, row = results(), page.locator(".clients tr[data-key='add']").inner_text()
             return f"({add['unknown']:,} unknown)" in row and f"0 of {add['acknowledged']:,}" in row
 
