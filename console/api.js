@@ -71,8 +71,19 @@ function query(parameters) {
 const send = (path, document, timeout) =>
   ask("POST", path, { body: JSON.stringify(document), headers: { "Content-Type": "application/json" }, timeout });
 
-/** Runs operations, each by itself. `results` in the body has the result of each. @param {object[]} ops */
-export const batch = ops => send("/batch", { ops }, LONG_TIMEOUT_MS);
+/** This page's last write, if it had a condition and its outcome is unknown. @type {{ json: string, key: string } | undefined} */
+let unsettled;
+
+/** Makes the next write a new one. As a retry, it would get the earlier result even if the key has been deleted since. */
+export function abandonRetry() {
+  unsettled = undefined;
+}
+
+/** Runs writes, each by itself. `results` in the body has the result of each. @param {object[]} ops */
+export function batch(ops) {
+  abandonRetry();
+  return send("/batch", { ops }, LONG_TIMEOUT_MS);
+}
 
 /** Runs one operation, and returns its result like the response of a request. @returns {Promise<Answer>} */
 async function operate(operation) {
@@ -93,9 +104,6 @@ export async function record(name, consistency) {
   return answer.ok ? { ...answer, body: { ...answer.body, partial: true } } : answer;
 }
 
-/** The last conditional write, while its outcome is unknown. @type {{ json: string, key: string } | undefined} */
-let unsettled;
-
 /**
  * Writes a key. All members but `name` are those of an operation of a batch. Empty ones are omitted.
  * @param {"put" | "delete"} op
@@ -106,6 +114,7 @@ export function write(op, { name, value, consistency, ...more }) {
   const given = Object.entries(more).filter(([, text]) => text);
   const operation = { op, ...member(name), value, ...Object.fromEntries(given) };
   if (more.if_match || more.if_none_match) return writeOnce(operation);
+  abandonRetry();
   return operate({ ...operation, consistency: consistency || undefined });
 }
 

@@ -135,6 +135,7 @@ function openForm(fill) {
 
 /** Shows again what the form has replaced. */
 function cancel() {
+  api.abandonRetry();
   if (current) read(current);
   else replace(parts.result, none());
 }

@@ -28,6 +28,11 @@ def follow_link(page: Page, key: str) -> None:
     answer(page, lambda: page.evaluate("key => { location.hash = `keys/${encodeURIComponent(key)}`; }", key))
 
 
+def lose_response(route: Any) -> None:
+    route.fetch()
+    route.fulfill(status=502, body="Bad Gateway")
+
+
 @pytest.mark.gate
 def test_concurrent_change() -> None:
     """Only "Show the current value" takes another client's version into the form."""
@@ -72,17 +77,35 @@ def test_dropped_response() -> None:
 def test_retried_write() -> None:
     """After an unknown outcome, Store finds out what happened. A write without a condition keeps its level."""
     with keys_view() as (_, page):
-
-        def lose_response(route: Any) -> None:
-            route.fetch()
-            route.fulfill(status=502, body="Bad Gateway")
-
         page.route("**/batch", lose_response, times=1)
         assert "may or may not" in put(page, "once", "v", condition="absent")
         assert "stored" in press(page, "Store")
 
         assert "precondition failed" in put(page, "once", "v", condition="absent")
         assert "quorum" in put(page, "plain", "v")
+
+
+@pytest.mark.parametrize("meanwhile", ["delete", "delete-all", "cancel"])
+def test_abandoned_write(meanwhile: str) -> None:
+    """The same value, stored again later, is a new write. A replay would report it without storing it."""
+    with keys_view() as (node, page):
+        page.route("**/batch", lose_response, times=1)
+        assert "may or may not" in put(page, "once", "v", condition="absent")
+
+        if meanwhile == "delete":
+            get(page, "once")
+            delete(page)
+        elif meanwhile == "delete-all":
+            find(page, "on")
+            page.get_by_role("button", name="Delete all of these").click()
+            page.get_by_role("button", name="Delete 1 key").click()
+            page.get_by_text("Deleted 1 key").wait_for()
+        else:
+            press(page, "Cancel")
+            node.ask("DELETE", "/kv/once")
+
+        assert "stored" in put(page, "once", "v", condition="absent")
+        assert node.get("once").body == b"v"
 
 
 def test_exact_bytes() -> None:
