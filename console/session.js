@@ -51,6 +51,7 @@ export function describe(description) {
 /** Lets those who wait for the description go on without it. */
 export const proceed = () => stopWaiting();
 
+export const isSignedIn = !!token;
 export const name = () => described?.name;
 export const isAdmin = () => described?.admin ?? true;
 

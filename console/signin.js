@@ -16,7 +16,7 @@ function signOut() {
 
 /** Shows who is signed in. */
 export function draw() {
-  signedIn.hidden = !session.authorization().Authorization;
+  signedIn.hidden = !session.isSignedIn;
   text(tokenName, session.name() ?? "");
 }
 

@@ -109,7 +109,7 @@ async function moveTo(url, why) {
   const hash = handover.pack(now.own, why);
   isMoving = !!hash;
   if (hash) await handover.leave(new URL(hash, new URL(url, location)));
-  else warn("Your drafts in Keys are too large to take to another node, so the page stays here.");
+  else warn("Your drafts in Keys cannot move to another node in this tab, so the page stays here.");
   return isMoving;
 }
 

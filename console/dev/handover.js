@@ -51,10 +51,23 @@ export async function leave(url) {
   location.replace(url);
 }
 
-/** The fragment for the next page, unless it is too long. @param {number} from @param {keyof REASONS} why */
+/**
+ * The drafts that may travel in an address, or undefined if that would lose one. An edit contains a
+ * value that the token has loaded, which the next page and the browser's history would show without it.
+ */
+function portableDrafts() {
+  const bundle = form.bundle();
+  if (!session.isSignedIn) return bundle;
+  if ([...form.unsaved().keys()].some(id => id !== form.NEW_KEY)) return undefined;
+  return { ...bundle, drafts: bundle.drafts.filter(([id]) => id === form.NEW_KEY) };
+}
+
+/** The fragment for the next page, unless the drafts cannot travel in it. @param {number} from @param {keyof REASONS} why */
 export function pack(from, why) {
+  const drafts = portableDrafts();
+  if (!drafts) return undefined;
   const forms = Object.entries(sources).map(([name, source]) => [name, source()]);
-  const state = { ...Object.fromEntries(forms), from, why, views: visitedViews(), ...form.bundle() };
+  const state = { ...Object.fromEntries(forms), from, why, views: visitedViews(), ...drafts };
   const hash = PREFIX + encodeURIComponent(JSON.stringify(state));
   if (hash.length > LENGTH_MAX) return undefined;
   removeEventListener("beforeunload", form.guard);

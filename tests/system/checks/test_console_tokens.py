@@ -213,6 +213,34 @@ def test_move() -> None:
         assert_forgotten(page, admin)
 
 
+@pytest.mark.parametrize("is_changed", [False, True])
+def test_move_with_edit(is_changed: bool) -> None:
+    """A value that a token has loaded never travels in an address, where the locked page and the history would keep it."""
+    with dev_cluster("--secure", "--nodes", "2") as cluster, browsing() as browser:
+        Client.token = admin = (cluster.directory / "admin.token").read_text().strip()
+        assert cluster.ask("n1", "PUT", "/kv/secret", SECRET).ok
+        page = browser.page()
+        page.goto(f"http://127.0.0.1:{cluster.port}/#keys")
+        sign_in(page, admin)
+        page.locator("#tab-learn").wait_for()
+        get(page, "secret")
+        page.get_by_role("button", name="Edit", exact=True).click()
+        if is_changed:
+            page.locator("#value").fill(f"{SECRET} battery")
+
+        cluster.dev("kill", "1")
+
+        page.locator("#token").or_(page.get_by_text("the page stays here")).wait_for()
+        assert SECRET not in urllib.parse.unquote(page.url)
+        assert page.locator("#token").is_visible() != is_changed
+        if is_changed:
+            with page.context.expect_page() as opened:
+                page.locator("#notice").get_by_role("link", name="n2").click()
+            sign_in(opened.value, admin)
+            opened.value.locator("#value").wait_for()
+            assert opened.value.locator("#value").input_value() == f"{SECRET} battery"
+
+
 def test_dev_reader() -> None:
     """Under `a3 dev`, a read-only token starts at a view that works, and gets no drafts that it may not read."""
     with dev_cluster("--secure", "--nodes", "1", "--rf", "1") as cluster, browsing() as browser:
