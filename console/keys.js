@@ -1,6 +1,7 @@
 /**
  * The view "Keys": folders and keys on the left, the selected record or the form on the right.
  */
+import * as address from "./address.js";
 import * as api from "./api.js";
 import { button, choice, el, empty, holdFocus, panel, replace } from "./dom.js";
 import * as drafts from "./drafts.js";
@@ -45,9 +46,9 @@ function levelChanged() {
 
 const none = () => empty("No key is open", "Select one on the left, or store a new one.");
 
-/** Opens the key and the folder that a link or the address names. @param {string} address */
-export function show(address) {
-  const [key, prefix] = address.split(PREFIX).map(nameIn);
+/** Opens the key and the folder that a link or the address names. @param {string} place */
+export function show(place) {
+  const [key, prefix] = place.split(PREFIX).map(nameIn);
   if (key && key !== current) open(key);
   if (prefix === undefined) folders.list();
   else folders.enter(prefix);
@@ -61,7 +62,7 @@ function saveAddress() {
   const prefix = folders.listed();
   const isImplied = key ? key.startsWith(prefix) && prefix.startsWith(folderOf(key)) : !prefix;
   const rest = isImplied ? key : key + PREFIX + prefix;
-  history.replaceState(null, "", rest ? `#keys/${rest}` : "#keys");
+  address.replace(rest ? `keys/${rest}` : "keys");
 }
 
 /** Sends a request and shows the response, unless a later request was sent meanwhile. */

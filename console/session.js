@@ -8,6 +8,7 @@
  * @typedef {import("./types").Token} Token @typedef {import("./names.js").Name} Name
  * @typedef {(isSignOut: boolean) => string | undefined} EndListener may return a sentence for the next page
  */
+import * as address from "./address.js";
 import { nameOf } from "./names.js";
 
 const TOKEN = "a3-token";
@@ -78,7 +79,7 @@ export function signOut() {
   tabs.postMessage(token);
   release();
   // The rest of the address may name a key.
-  history.replaceState(null, "", location.hash.split("/")[0] || "#");
+  address.replace(location.hash.slice(1).split("/")[0]);
   end(true);
 }
 

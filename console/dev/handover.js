@@ -3,6 +3,7 @@
  * state travels in the fragment of the address, which the browser sends to no server.
  * The tab's history travels too, because Back would otherwise lead to the node that has stopped.
  */
+import * as address from "../address.js";
 import * as form from "../form.js";
 import * as keys from "../keys.js";
 import * as session from "../session.js";
@@ -22,32 +23,19 @@ function unpack() {
   try {
     const state = JSON.parse(decodeURIComponent(location.hash.slice(PREFIX.length)));
     const [first, ...later] = state.views;
-    history.replaceState(null, "", `#${first}`);
-    for (const view of later) history.pushState(null, "", `#${view}`);
+    address.replace(first);
+    for (const view of later) address.push(view);
     return state;
   } catch {
     return {};
   }
 }
 
-/** This page's entries in the tab's history, oldest first. Older browsers do not list them. */
-const ownEntries = () => window.navigation?.entries().filter(entry => entry.sameDocument) ?? [];
-
-/** The views that lead to the current one, followed by that one. */
-function visitedViews() {
-  const entries = ownEntries(), view = location.hash.slice(1);
-  const earlier = entries.filter(({ index }) => index < navigation.currentEntry.index).map(({ url }) => new URL(url).hash.slice(1));
-  // Only adding an entry removes those that Forward leads to.
-  return entries.length > 1 && !earlier.length ? [view, view] : [...earlier, view];
-}
-
 /** Opens the next page in place of this page's first entry in the history. @param {URL} url */
 export async function leave(url) {
-  const [first] = ownEntries();
   // This page must not show the view that it passes through.
   addEventListener("hashchange", event => event.stopImmediatePropagation(), { capture: true });
-  // If the browser refuses, the page must still move.
-  if (first) await navigation.traverseTo(first.key).committed.catch(() => {});
+  await address.rewind();
   location.replace(url);
 }
 
@@ -67,7 +55,7 @@ export function pack(from, why) {
   const drafts = portableDrafts();
   if (!drafts) return undefined;
   const forms = Object.entries(sources).map(([name, source]) => [name, source()]);
-  const state = { ...Object.fromEntries(forms), from, why, views: visitedViews(), ...drafts };
+  const state = { ...Object.fromEntries(forms), from, why, views: address.trail(), ...drafts };
   const hash = PREFIX + encodeURIComponent(JSON.stringify(state));
   if (hash.length > LENGTH_MAX) return undefined;
   removeEventListener("beforeunload", form.guard);

@@ -5,6 +5,7 @@
  *
  * @typedef {import("../types").Lesson} Lesson @typedef {import("../types").StepRun} StepRun
  */
+import * as address from "../address.js";
 import { button, el, empty, replace } from "../dom.js";
 import { counted, duration, state } from "../format.js";
 import { nameOf, shown } from "../names.js";
@@ -56,7 +57,7 @@ export function show(rest) {
   // A later step depends on the earlier ones, so it exists only within a run.
   if (lesson && !run && step !== 1) return show(String(lesson));
   at = { lesson, step: step - 1, guess: guess - 1, run };
-  history.replaceState(null, "", `#learn/${last}`);
+  address.replace(`learn/${last}`);
   draw();
   now.redraw();
   fetchMissing();

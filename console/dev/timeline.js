@@ -2,6 +2,7 @@
  * The view "Timeline": chooses a key for the workbench. The address is `#timeline/KEY`, so the key
  * stays selected when the page moves to another node.
  */
+import * as address from "../address.js";
 import { attribute, el, follow } from "../dom.js";
 import { nameIn, nameOf, shown } from "../names.js";
 import { now, receive, send } from "./control.js";
@@ -28,7 +29,7 @@ export function build(root) {
 export function show(rest) {
   now.redraw = () => parts.bench.draw();
   key = nameIn(rest) || key;
-  if (key) history.replaceState(null, "", `#timeline/${key}`);
+  if (key) address.replace(`timeline/${key}`);
   parts.key.value = shown(key || FIRST_KEY);
   // The field cannot show every key exactly, so only a change of its text selects another key.
   parts.untouched = parts.key.value;

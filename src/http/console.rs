@@ -66,6 +66,7 @@ const ASSETS: &[Asset] = assets! {
     "style.css": CSS_CONTENT_TYPE;
     "icon.svg": "image/svg+xml";
     "app.js": JS_CONTENT_TYPE;
+    "address.js": JS_CONTENT_TYPE;
     "api.js": JS_CONTENT_TYPE;
     "live.js": JS_CONTENT_TYPE;
     "session.js": JS_CONTENT_TYPE;

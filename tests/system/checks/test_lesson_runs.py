@@ -112,6 +112,25 @@ def test_selection() -> None:
         assert page.url == f"{dev.url(2)}/#network"
 
 
+def test_back_without_navigation_api() -> None:
+    """Back stays on a live node in a browser that cannot list its history, such as Firefox 140, also after a reload."""
+    with dev_cluster("--rf", str(NODES)) as dev, browsing() as browser:
+        page = browser.page()
+        page.set_default_timeout(DEADLINE * 1000)
+        page.add_init_script("Object.defineProperty(window, 'navigation', { value: undefined })")
+        page.goto(f"{dev.url(1)}/#cluster")
+        go(page, "events")
+        page.reload()
+        go(page, "network")
+
+        inject(page, 1, "Kill")
+        page.get_by_text("this page has moved to n2").wait_for()
+
+        for expected in (f"{dev.url(2)}/#events", f"{dev.url(2)}/#cluster", "about:blank"):
+            page.go_back()
+            assert page.url == expected
+
+
 def test_back_after_link() -> None:
     """After following the notice's link away from a paused node, Back stays on a live one."""
     with dev_cluster("--rf", str(NODES)) as dev, browsing() as browser:
