@@ -5,6 +5,7 @@
  */
 import * as address from "../address.js";
 import * as form from "../form.js";
+import { devState } from "../injected.js";
 import * as keys from "../keys.js";
 import * as session from "../session.js";
 
@@ -67,5 +68,9 @@ export function pack(from, why) {
 export function arrive(own) {
   if (!arrived.drafts) return "";
   keys.restore(arrived);
-  return `n${Number(arrived.from)} ${REASONS[arrived.why]}, so this page has moved to n${own}.`;
+
+  // A hidden tab gets no snapshots, so the previous page may not know that its node has left.
+  const from = Number(arrived.from);
+  const hasLeft = devState().nodes.some(({ node, left }) => node === from && left);
+  return `n${from} ${REASONS[hasLeft ? "left" : arrived.why]}, so this page has moved to n${own}.`;
 }
