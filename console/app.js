@@ -165,6 +165,7 @@ function start() {
     snapshot: told => {
       snapshot = told;
       injected.receive(told);
+      cluster.remember(told);
       drafts.arrive(told);
       if (told.dev) dev ??= import("./dev/views.js").then(module => module.install(told, mount));
       notice();
@@ -172,6 +173,7 @@ function start() {
     },
     event: events.add,
     connection: (now, reason) => {
+      if (now === "live" && connection !== "live") cluster.restartCurves();
       connection = now;
       refusal = reason;
       if (now !== "live") injected.disconnect();

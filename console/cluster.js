@@ -82,7 +82,6 @@ export function update(snapshot) {
   }
   parts.none.replaceChildren();
   hero(cluster, health);
-  remember(cluster.members);
   const gone = new Set(cluster.members.filter(member => !member.reachable).map(member => member.id));
   parts.cards.classList.toggle("few", cluster.members.length <= FEW);
   const shown = cluster.members.length < MANY ? parts.cards : parts.rows;
@@ -158,14 +157,17 @@ function figures(list, pairs) {
   follow(list, pairs, ([name]) => name, ([name]) => el("div", {}, el("dt", {}, name), el("dd", {})), (node, [, value]) => text(node.lastChild, value));
 }
 
-/** @param {Member[]} members */
-function remember(members) {
-  for (const member of members) {
+/** Extends the curves. It needs every snapshot, also while another view is open. @param {Snapshot} snapshot */
+export function remember({ cluster }) {
+  for (const member of cluster?.members ?? []) {
     const known = rates.get(member.id) ?? [];
     known.push(member.reachable ? member.requests_per_second ?? 0 : 0);
     rates.set(member.id, known.slice(-CURVE_SECONDS));
   }
 }
+
+/** Starts the curves again, because they cannot show a time without snapshots. */
+export const restartCurves = () => rates.clear();
 
 /** @param {Member} member */
 function line(member) {

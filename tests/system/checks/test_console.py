@@ -14,7 +14,7 @@ import nginx
 import pytest
 from browser import Browser, browsing, check_accessible, screenshot
 from cluster import Cluster, Node, check, note, say, wait_until
-from console_page import Locator, Page, answer, delete, edit, find, get, go, opened, press, put, row, shown_value
+from console_page import Locator, Page, answer, delete, edit, find, get, go, opened, press, put, row, set_hidden, shown_value
 from load import Load
 
 VIEWS = ("cluster", "keys", "healing", "events")
@@ -246,14 +246,6 @@ def behind_nginx(browser: Browser) -> None:
             states.add(page.locator("#connection").inner_text())
         check(len(states) == 1, f"for 10 s, the console is {' and '.join(sorted(states))}")
         page.context.close()
-
-
-def set_hidden(page: Page, is_hidden: bool) -> None:
-    """Simulates switching tabs, because a headless browser treats every tab as visible."""
-    page.evaluate("""hidden => {
-        Object.defineProperty(document, 'hidden', { value: hidden, configurable: true });
-        document.dispatchEvent(new Event('visibilitychange'));
-    }""", is_hidden)
 
 
 # --- navigation ------------------------------------------------------------------------------------------------------

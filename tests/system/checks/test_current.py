@@ -9,7 +9,7 @@ from typing import Any
 
 from browser import Browser, browsing, check_accessible, screenshot
 from cluster import Client, Cluster, wait_until
-from console_page import Page
+from console_page import Page, go, set_hidden
 from dev_cluster import DevCluster, dev_cluster
 from playwright.sync_api import expect
 
@@ -157,6 +157,51 @@ def test_own_dev_node_leaves() -> None:
         expect(page.locator(".log")).to_contain_text(re.compile(r"finished leaving.*has left the cluster.*started leaving"))
         expect(page.locator("#health")).to_contain_text("healthy")
         screenshot(page, "current-events.png")
+
+
+def test_own_dev_node_leaves_unseen() -> None:
+    """A tab that was hidden while its node left learns the reason from the next node."""
+    with dev_cluster() as dev, browsing() as browser:
+        page = opened(browser, dev.port, "network")
+        expect(page.locator("#view-network")).to_be_visible()
+        set_hidden(page, True)
+
+        assert dev.ask("n2", "POST", "/cluster/members/n1/leave").ok
+
+        def has_left() -> bool:
+            state = dev.ask("n2", "POST", "/dev", json.dumps({"do": "ls"}), {"Content-Type": "application/json"}).json()
+            return bool(state["nodes"][0]["left"])
+
+        wait_until("n1 has left", has_left, DEADLINE)
+        set_hidden(page, False)
+
+        toast = page.locator(".toast", has_text="so this page has moved")
+        assert "n1 has left the cluster" in toast.inner_text()
+
+
+def test_load_curves() -> None:
+    """A curve goes on while another view is open, and starts again after a time without snapshots."""
+    with Cluster(1, rf=1) as cluster, browsing() as browser:
+        page = opened(browser, cluster.nodes[0].http, "cluster")
+        curve = page.locator(".curve polyline")
+
+        def samples() -> int:
+            return len(curve.get_attribute("points").split())
+
+        before = samples()
+        go(page, "events")
+        # Waits for five snapshots.
+        page.evaluate("""async () => {
+            const injected = await import('./console/injected.js');
+            let calls = 0;
+            await new Promise(resolve => injected.subscribe(() => ++calls > 5 && resolve()));
+        }""")
+        go(page, "cluster")
+        assert samples() >= before + 5
+
+        set_hidden(page, True)
+        set_hidden(page, False)
+        wait_until("the curve starts again", lambda: samples() < 5, DEADLINE)
 
 
 def test_workload() -> None:

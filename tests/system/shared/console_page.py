@@ -23,6 +23,14 @@ def go(page: Page, view: str) -> None:
     page.locator(f"#view-{view}").wait_for()
 
 
+def set_hidden(page: Page, is_hidden: bool) -> None:
+    """Simulates switching tabs, because a headless browser treats every tab as visible."""
+    page.evaluate("""hidden => {
+        Object.defineProperty(document, 'hidden', { value: hidden, configurable: true });
+        document.dispatchEvent(new Event('visibilitychange'));
+    }""", is_hidden)
+
+
 def answer(page: Page, action: Callable[[], None]) -> str:
     """Performs an action, waits for a new result to appear, and returns its text."""
     page.evaluate("document.querySelector('#result > *')?.setAttribute('data-old', '')")
