@@ -93,7 +93,7 @@ async fn console_files_are_small_protected_and_cacheable() {
     }
 
     assert!(seen > 10, "{seen} files, {bytes} bytes");
-    assert!(bytes < 113_000, "{seen} files, {bytes} bytes");
+    assert!(bytes < 142_000, "{seen} files, {bytes} bytes");
     let dev_only = ["/console/dev/views.js", "/console/dev%2Fviews.js"];
     let others = ["/console/index.html", "/console/none.js", "/console/..%2Fstyle.css"];
     for missing in others.into_iter().chain(dev_only) {

@@ -1,3 +1,5 @@
+//! Tests which events each step of a topology change causes.
+
 use a3_protocol::topology::change::{TopologyRequest, abort, begin, complete};
 use a3_protocol::topology::testing::{initial_topology, newcomer};
 
