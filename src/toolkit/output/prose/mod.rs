@@ -6,6 +6,7 @@
 #[cfg(test)]
 mod tests;
 
+use std::cell::Cell;
 use std::fmt;
 
 use pulldown_cmark::{BrokenLink, Event, LinkType, Options, Parser, Tag};
@@ -13,6 +14,9 @@ use serde::Serialize;
 
 /// Markup that is nested more deeply is reduced to its text, because the tree is walked recursively.
 const DEPTH_MAX: usize = 24;
+/// Each reference copies its address, so a small page could otherwise expand to gigabytes. The
+/// references beyond this total remain text.
+const REFERENCED_BYTES_MAX: usize = 1 << 20;
 const LINK_SCHEMES: [&str; 3] = ["http://", "https://", "mailto:"];
 
 /// Formatted text: either a series of blocks, or the contents of a single line.
@@ -89,18 +93,25 @@ fn printable(text: &str) -> String {
 #[derive(Default)]
 pub(crate) struct ProseParser<'a> {
     page: Option<Parser<'a>>,
+    /// The total size of the addresses that references have copied from the page.
+    referenced_bytes: Cell<usize>,
 }
 
 impl<'a> ProseParser<'a> {
     pub(crate) fn for_page(page: &'a str) -> Self {
-        Self { page: Some(Parser::new(page)) }
+        Self { page: Some(Parser::new(page)), ..Self::default() }
     }
 
     pub(crate) fn blocks(&self, source: &str) -> Prose {
         let resolve = |link: BrokenLink<'_>| {
             let definitions = self.page.as_ref()?.reference_definitions();
-            let url = definitions.get(&link.reference)?.dest.to_string();
-            Some((url.into(), "".into()))
+            let url = &definitions.get(&link.reference)?.dest;
+            let total = self.referenced_bytes.get() + url.len();
+            if total > REFERENCED_BYTES_MAX {
+                return None;
+            }
+            self.referenced_bytes.set(total);
+            Some((url.to_string().into(), "".into()))
         };
         let mut events =
             Parser::new_with_broken_link_callback(source, Options::empty(), Some(resolve));

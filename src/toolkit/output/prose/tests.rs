@@ -56,3 +56,14 @@ fn deep_nesting_keeps_the_text_and_can_be_read_back_as_json() {
     assert_eq!(prose.plain_text(), "a b");
     serde_json::from_str::<serde_json::Value>(&serde_json::to_string(&prose).unwrap()).unwrap();
 }
+
+#[test]
+fn references_cannot_multiply_a_long_address_without_limit() {
+    let page = format!("[a]: https://b.example/{}", "c".repeat(100_000));
+    let parser = ProseParser::for_page(&page);
+
+    let parts = Vec::from_iter((0..20).map(|_| parser.line("[a]").plain_text()));
+
+    assert_eq!(parts[0], "a");
+    assert_eq!(parts[19], "[a]");
+}
