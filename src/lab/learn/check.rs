@@ -27,6 +27,7 @@ pub(super) async fn check(
         for attempt in 1.. {
             let mut transcript = String::new();
             let Some(failure) = run(runner, lesson, &mut transcript).await? else { break };
+            runner.fail_if_replaced().await?;
 
             let reason = format!("{source}:{}: {}", failure.line_number, failure.reason);
             if !runner.was_unavailable || attempt == LESSON_ATTEMPTS_MAX {

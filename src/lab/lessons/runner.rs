@@ -141,6 +141,15 @@ impl LessonRunner {
         reply.is_ok_and(|state| state.lesson_run != run_id)
     }
 
+    /// Fails if the lesson [was replaced](Self::is_replaced), because it would spoil the new one.
+    pub(crate) async fn fail_if_replaced(&self) -> Result<(), CliError> {
+        if self.is_replaced().await {
+            let reason = "another lesson was started in the console or another terminal";
+            return Err(CliError::Failed(reason.into()));
+        }
+        Ok(())
+    }
+
     /// Returns the real names of the nodes and addresses at this point of the lesson.
     pub(crate) fn renaming(&self) -> Renaming {
         Renaming { nodes: self.node_names.nodes.clone(), ..self.shell.ports.renaming() }
@@ -351,6 +360,7 @@ impl LessonRunner {
     ) -> Result<StepResult, CliError> {
         let mut result = StepResult::default();
         for command in step {
+            self.fail_if_replaced().await?;
             let on_retry = |attempt: &CommandResult| {
                 on_progress(result.commands.iter().chain([attempt]).cloned().collect());
                 Ok(())
@@ -412,6 +422,9 @@ impl LessonRunner {
             }
             on_retry(&result)?;
             sleep(RETRY_INTERVAL).await;
+            if self.is_replaced().await {
+                return Ok(result);
+            }
         }
     }
 }

@@ -250,3 +250,20 @@ def test_terminal(tmp_path: pathlib.Path) -> None:
 
         assert "This lesson has ended" in output.read_text()
         assert has_delay(dev)
+
+
+def test_replaced_check(tmp_path: pathlib.Path) -> None:
+    """`a3 learn --check` injects no more faults once another lesson has begun."""
+    lesson = tmp_path / "late.md"
+    lesson.write_text("# Late\n\n```\n$ a3 put gate shut\n$ a3 get gate\n~ open\n$ a3 dev slow 3 1ms\n```\n")
+    with dev_cluster("--rf", str(NODES)) as dev, contextlib.closing(Client(dev.port)) as client:
+        command = [program(), "learn", "--check", "--dir", dev.directory, str(lesson)]
+        with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as terminal:
+            wait_until("the check waits", lambda: client.ask("GET", "/kv/gate").ok, DEADLINE)
+
+            assert dev.ask({"do": "end-lesson"})
+            assert client.ask("PUT", "/kv/gate", "open").ok
+            _, errors = terminal.communicate(timeout=DEADLINE)
+
+        assert not has_delay(dev)
+        assert "another lesson was started" in errors
