@@ -284,6 +284,7 @@ def proxy(secured: Secured, browser: Browser) -> None:
     page.goto(url)
     page.locator("#token").fill(secured.admin)
     page.get_by_role("button", name="Unlock").click()
+    page.locator("#connection", has_text="live").wait_for()  # Signing in loads the page again.
     page.get_by_role("tab", name="Keys").click()
     page.locator("#view-keys", has_text="shop/").wait_for()
     page.goto(f"{url}/docs")
