@@ -129,6 +129,7 @@ impl UnaryCalls {
             PeerRequest::Purge { .. } => send!(purge(PurgeRequest)),
             PeerRequest::Scan { .. } => send!(scan(ScanRequest)),
             PeerRequest::Changes { .. } => send!(changes(ChangesRequest)),
+            PeerRequest::Turn { .. } => send!(turn(TurnRequest)),
         };
 
         let admitted = self.context.admit_reply(header, instance, sent_at);
@@ -163,6 +164,7 @@ impl UnaryCalls {
             PeerRequest::Changes { ask, .. } => {
                 (&self.watch_channels, message_size::changes_size(ask))
             }
+            PeerRequest::Turn { .. } => (&self.watch_channels, 0),
             _ => (&self.control_channels, 0),
         }
     }

@@ -206,4 +206,5 @@ service! {
     converge(ConvergeRequest) -> ConvergeReply, record_repair_received, record_repair_sent;
     scan(ScanRequest) -> ScanReply;
     changes(ChangesRequest) -> ChangesReply;
+    turn(TurnRequest) -> TurnReply;
 }

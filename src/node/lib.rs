@@ -26,6 +26,7 @@ mod service;
 pub mod shared;
 pub mod topology;
 pub mod trace;
+mod turns;
 pub mod watch;
 
 #[cfg(test)]
@@ -429,6 +430,9 @@ impl PeerHandler for Node {
                     let reply = self.conditional.serve_proposal(*proposal, followers, timing);
                     let recorder = wants_steps.then(|| trace::Recorder::new(self.parts.me));
                     trace::with_recorder(trace, recorder, reply).instrument(span).await
+                }
+                PeerRequest::Turn { key, place, wait_ms } => {
+                    Ok(self.serve_turn(&key, place, wait_ms).await)
                 }
                 PeerRequest::GetChunkHash { epoch, left_out, spans } => {
                     self.anti_entropy.handle_chunk_hash(from.node, epoch, left_out, &spans)

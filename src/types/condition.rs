@@ -1,5 +1,6 @@
 //! The preconditions of a conditional write (RFC 9110, section 13).
 
+use super::id::NodeNum;
 use super::record::Record;
 use super::version::{Hlc, Version};
 
@@ -21,6 +22,17 @@ impl EntityTags {
     }
 }
 
+/// Identifies a create that is willing to wait in its key's line.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct Place {
+    /// When the client first arrived. The line is sorted by this.
+    pub ticket: Hlc,
+    /// The same for all copies of one request.
+    pub request: u64,
+    /// The node that holds the client's connection.
+    pub node: NodeNum,
+}
+
 /// The preconditions of one request. The default has none.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Condition {
@@ -32,6 +44,8 @@ pub struct Condition {
     /// condition. Records written up to this timestamp count as unmodified, even if the hybrid
     /// clock was ahead of the wall clock.
     pub timestamp_then: Hlc,
+    /// If set, it must also be this request's turn. The proposer checks that before Paxos begins.
+    pub place: Option<Place>,
 }
 
 impl Condition {

@@ -26,7 +26,7 @@ mod write;
 
 pub use access::{AccessToken, AccessTokenId, Grants};
 pub use backup::{BackupMetadata, BackupRows};
-pub use condition::{Condition, EntityTags};
+pub use condition::{Condition, EntityTags, Place};
 pub use id::{ClusterId, Epoch, InstanceId, NodeNum, OpId, WriterId};
 pub use identity::{Identity, Renewal};
 pub use key::{Key, KeyError, Slot, Token, TokenSeed};

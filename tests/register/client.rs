@@ -497,6 +497,7 @@ impl Client {
             Verdict::FailedBefore { .. } => Outcome::FailedBefore,
             Verdict::IdempotencyKeyReused
             | Verdict::Conflict
+            | Verdict::MustWait { .. }
             | Verdict::VersionsExhausted
             | Verdict::Unavailable { .. } => Outcome::NotApplied,
             Verdict::Unknown { .. } => return None,

@@ -15,6 +15,7 @@ mod recording;
 pub(super) mod route;
 pub(super) mod tfstate;
 pub(super) mod timeout;
+mod waiting;
 pub(super) mod watch;
 pub(super) mod webdav;
 mod write;
@@ -24,7 +25,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use a3_node::kv::request::{Edit, NewContent};
-use a3_types::{ContentType, Level, Update};
+use a3_types::{ContentType, Hlc, Level, Update};
 use axum::extract::{Request, State};
 use axum::http::header::{CONTENT_RANGE, CONTENT_TYPE};
 use axum::http::request::Parts;
@@ -40,7 +41,7 @@ use super::request::conditions::{ReadConditions, WriteConditions};
 use super::request::digest::check_digests;
 use super::request::key::{KeyInPath, key_from_path};
 use super::request::parameter::{
-    FLAG, LEVEL, PAXOS_WRITE_LEVEL, PUT_TTL, ParameterKind, PutTtl, TIMEOUT, VALUE_TYPE,
+    FLAG, LEVEL, PAXOS_WRITE_LEVEL, PUT_TTL, ParameterKind, PutTtl, TICKET, TIMEOUT, VALUE_TYPE,
     string_enum,
 };
 use super::request::query::parameters;
@@ -50,6 +51,7 @@ use super::traces::TRACE_HELP;
 use super::{Api, ApiState};
 use crate::rest::records::{ReceiptBody, RecordBody};
 use read::read_value;
+use waiting::Waiting;
 use write::WriteRequest;
 
 /// Maximum number of concurrent long polls. Any more are rejected with 503.
@@ -110,6 +112,13 @@ parameters! {
              every node and at every consistency level. `none` stores a value that never expires, \
              and is the default unless a DEFAULT_TTL rule matches the key. `keep` preserves the \
              current expiration time and makes the write linearizable.";
+        wait: Duration = TIMEOUT,
+            "With `If-None-Match: *`, how long to wait in line for the key to be absent, from 50ms \
+             to 60s. Requests get their turn in the order of their arrival. A wait that ends \
+             without a turn writes nothing, and returns 409 with the header A3-Ticket.";
+        ticket: Hlc = TICKET,
+            "With `wait`, the A3-Ticket header of an earlier response. It keeps that request's \
+             place in the line.";
         trace: bool = FLAG, TRACE_HELP;
     }
 
@@ -326,9 +335,12 @@ pub(super) async fn put(State(api): Api, request: Request) -> Result<Response, P
         .await?;
     check_digests(&parts.headers, &buffered.bytes).await?;
 
+    let bytes = buffered.bytes.len();
+    let waiting =
+        Waiting::from_parameters(params.wait, params.ticket, &conditions.condition, bytes)?;
     let (edit, has_ttl) = edit_for_put(buffered.bytes.clone(), content_type, params.ttl);
     let write = WriteRequest { key, conditions, method: &parts.method, edit, has_ttl };
-    write.respond(&api, &parts, params.consistency, params.timeout).await
+    write.respond(&api, &parts, params.consistency, params.timeout, waiting).await
 }
 
 /// Returns the edit that a PUT makes, and whether the request overrides the default TTL.
@@ -379,7 +391,7 @@ pub(super) async fn delete(State(api): Api, request: Request) -> Result<Response
 
     let edit = Edit::Write(NewContent::Tombstone);
     let write = WriteRequest { key, conditions, method: &parts.method, edit, has_ttl: false };
-    write.respond(&api, &parts, params.consistency, params.timeout).await
+    write.respond(&api, &parts, params.consistency, params.timeout, None).await
 }
 
 /// Returns the content type to store with a value. `None` means `application/octet-stream`.

@@ -166,7 +166,7 @@ pub(super) async fn patch(State(api): Api, request: Request) -> Result<Response,
     };
 
     let write = WriteRequest { key, conditions, method: &parts.method, edit, has_ttl };
-    write.respond(&api, &parts, params.consistency, params.timeout).await
+    write.respond(&api, &parts, params.consistency, params.timeout, None).await
 }
 
 /// Generated clients cannot omit a body, so they send a placeholder that names no field.

@@ -139,7 +139,7 @@ impl<'a> RecordedOperation<'a> {
     }
 
     /// Ends an operation that was rejected before it could change anything.
-    fn end_with_rejection(self, code: Code) {
+    pub(super) fn end_with_rejection(self, code: Code) {
         let outcome = self.kind.is_some().then_some(Outcome::NotApplied.as_str());
         self.end(|| ClientResponse { outcome, ..problem_response(code) });
     }

@@ -19,6 +19,7 @@ use super::admission::admit;
 use super::read::look_up;
 use super::recording::RecordedOperation;
 use super::timeout::{Scope, default_timeout};
+use super::waiting::{Waiting, add_ticket};
 use super::write_kind::WriteKind;
 use crate::http::problem::Problem;
 use crate::http::request::conditions::{WriteConditions, prefers_representation};
@@ -46,6 +47,7 @@ impl WriteRequest<'_> {
         parts: &Parts,
         level: Option<Level>,
         timeout: Option<Duration>,
+        waiting: Option<Waiting>,
     ) -> Result<Response, Problem> {
         let key = self.key.clone();
         let kind = WriteKind::from_edit(&self.edit);
@@ -66,13 +68,22 @@ impl WriteRequest<'_> {
             permit.deadline = permit.deadline.cut_to_client();
             put.deadline = permit.deadline;
         }
-        let timeout = permit.timeout();
+        let applied_timeout = permit.timeout();
         let started_at_ms = api.node.now_lower_bound_ms();
 
-        // Pin the future here, so that `Permit::run` holds a reference to it instead of a large
-        // copy.
-        let execution = pin!(execute_write(api, write));
-        match permit.run(execution).await {
+        let mut place = None;
+        let result = match (write, waiting) {
+            (Write::Conditional(put), Some(waiting)) => {
+                let create = waiting.line_up(api, parts, put, timeout);
+                place = Some(create.place);
+                Box::pin(create.run(permit)).await?
+            }
+            // Pin the future here, so that `Permit::run` holds a reference to it instead of a large
+            // copy.
+            (write, _) => permit.run(pin!(execute_write(api, write))).await,
+        };
+
+        match result {
             Ok(receipt) => Ok(response::receipt_response(
                 kind.status(&receipt),
                 &key,
@@ -87,15 +98,18 @@ impl WriteRequest<'_> {
                 ..
             }) if needs_object => Ok(response::not_an_object_response(expires_at_ms)),
             Err(mut failure) => {
-                let wait = Wait::before(&failure, timeout, &api.node);
+                let wait = Wait::before(&failure, applied_timeout, &api.node);
                 let mut memory = ResponseMemory::default();
                 if prefers_representation(&parts.headers) {
                     memory =
                         Box::pin(include_current_value(api, &client, &key, &mut failure)).await;
                 }
 
-                let response =
+                let mut response =
                     response::failed_write_response(&parts.headers, failure, &wait, started_at_ms);
+                if let Some(place) = place {
+                    add_ticket(&mut response, place);
+                }
                 Ok(memory.attach_to(response).await)
             }
         }

@@ -114,6 +114,10 @@ codes! {
         "The request kept losing to other conditional writes to this key until it timed out. Your \
          write was not applied and never will be. Read the key, then send the write again with a \
          condition on the current version.";
+    NoTurn = "no-turn", CONFLICT, true, "The wait has ended without a turn",
+        "The key still had a value, or other requests were ahead in its line, when the time in \
+         `wait` was up. Nothing was written. To keep your place, send the request again with the \
+         A3-Ticket header of this response as its `ticket` parameter.";
     Overtaken = "overtaken", CONFLICT, false, "The retry could undo a conditional write",
         "Since the time in A3-First-Attempt, the key was written and then changed by a conditional \
          write or an update. That write may have been your earlier attempt, so the retry wrote \

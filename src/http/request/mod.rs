@@ -11,6 +11,7 @@ pub(super) mod etag;
 pub(super) mod json;
 pub(super) mod key;
 pub(super) mod parameter;
+pub(super) mod permit;
 pub(super) mod query;
 pub(super) mod range;
 pub(super) mod sender;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use a3_types::limits::KEY_BYTES_MAX;
 use a3_types::units::parse_duration;
-use a3_types::{ContentType, Level, Ttl};
+use a3_types::{ContentType, Hlc, Level, Ttl};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
@@ -103,6 +103,16 @@ pub(in crate::http) const TIMEOUT: ParameterKind<Duration> = ParameterKind::new(
             "^(([5-9][0-9]|[1-9][0-9]{2,3}|[1-5][0-9]{4}|60000)ms|([1-9]|[1-5][0-9]|60)s|1m)$",
         )
     },
+);
+
+pub(in crate::http) const TICKET: ParameterKind<Hlc> = ParameterKind::new(
+    "the A3-Ticket header of an earlier response",
+    |text| {
+        let is_valid = text.len() == 16 && text.iter().all(u8::is_ascii_hexdigit);
+        let digits = str::from_utf8(text).ok().filter(|_| is_valid)?;
+        u64::from_str_radix(digits, 16).ok().map(Hlc)
+    },
+    || pattern_schema("^[0-9a-fA-F]{16}$"),
 );
 
 pub(in crate::http) const TTL: ParameterKind<Ttl> = ParameterKind::new(

@@ -38,7 +38,7 @@ static A3_EXPIRES_AT: HeaderName = HeaderName::from_static("a3-expires-at");
 static PREFERENCE_APPLIED: HeaderName = HeaderName::from_static("preference-applied");
 
 /// The response headers that scripts from an allowed origin may read.
-pub(super) static EXPOSED_HEADERS: [HeaderName; 16] = [
+pub(super) static EXPOSED_HEADERS: [HeaderName; 17] = [
     ACCEPT_RANGES,
     CONTENT_RANGE,
     ETAG,
@@ -52,6 +52,7 @@ pub(super) static EXPOSED_HEADERS: [HeaderName; 16] = [
     HeaderName::from_static("a3-home"),
     HeaderName::from_static("a3-time"),
     HeaderName::from_static("a3-cluster"),
+    HeaderName::from_static("a3-ticket"),
     HeaderName::from_static("preference-applied"),
     HeaderName::from_static("www-authenticate"),
     HeaderName::from_static("x-request-id"),

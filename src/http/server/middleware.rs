@@ -36,6 +36,7 @@ use super::request_ids::{RequestIdGenerator, X_REQUEST_ID};
 use super::sites::{allow_origin, is_allowed, is_safe_method, listed_origin};
 use crate::http::options::{HEADERS_BYTES_MAX, Options, URI_BYTES_MAX};
 use crate::http::problem::{Code, Problem};
+use crate::http::request::permit::RequestPermit;
 use crate::http::request::sender::ConnectionAddresses;
 use crate::http::request::shares::{Requester, Share, SharedLimit};
 use crate::http::traces::{RecentTraces, record_response};
@@ -277,7 +278,8 @@ pub(in crate::http) async fn handle<F: Future<Output = Response>>(
         Err(problem) => Err(problem),
     };
     let mut response = match permit {
-        Ok(_permit) => {
+        Ok(permit) => {
+            let _permit = RequestPermit::hand_over(permit, &mut request);
             let traces = middleware.traces.as_ref();
             let recorder = traces.and_then(|traces| traces.begin(&request, &context.id));
 

@@ -4,14 +4,15 @@ use a3_ports::{PeerError, PeerReply, PeerRequest};
 use a3_types::limits::{CONDITION_TAGS_MAX, MEMBERS_MAX, PROPOSAL_TIMEOUT_MS_MAX};
 use a3_types::{
     Addition, Condition, Content, Edit, EntityTags, IdempotentResult, MergePatch, NewContent,
-    NodeNum, Proposal, ProposalTimeout, Refusal, ReplyError, SendTime, TraceStep, TraceStepKind,
-    Ttl, Update, UpdateError, Verdict,
+    NodeNum, Place, Proposal, ProposalTimeout, Refusal, ReplyError, SendTime, TraceStep,
+    TraceStepKind, Ttl, Update, UpdateError, Verdict,
 };
 
 use super::proto::propose_reply::shortfall::Cause;
 use super::proto::{self, condition, propose_reply, propose_request};
 use super::value::{
-    CallMessage, WireValue, calls, convert, message, oneof, read, values, wrong_call_error,
+    CallMessage, WireValue, calls, convert, message, oneof, read, required, values,
+    wrong_call_error,
 };
 use super::{Malformed, replica};
 
@@ -133,6 +134,8 @@ fn read_edit(
 }
 
 message!(propose_request::SendTime { hlc, wall_ms } = SendTime);
+message!(proto::Place { ticket, request, node } = Place);
+required!(proto::Place = Place);
 message!(propose_request::Addition { amount, min, max } = Addition);
 
 impl WireValue<propose_request::Update> for Update {
@@ -177,6 +180,7 @@ impl WireValue<proto::Condition> for Condition {
             if_match: self.if_match.into_wire(),
             if_none_match: self.if_none_match.into_wire(),
             if_unmodified_since: self.if_unmodified_since,
+            place: self.place.into_wire(),
         }
     }
 
@@ -185,6 +189,7 @@ impl WireValue<proto::Condition> for Condition {
             if_match: read("if_match", wire.if_match)?,
             if_none_match: read("if_none_match", wire.if_none_match)?,
             if_unmodified_since: wire.if_unmodified_since,
+            place: read("place", wire.place)?,
             ..Self::default()
         })
     }
@@ -219,6 +224,7 @@ oneof!(propose_reply::Verdict = Verdict {
     Unfit(propose_reply::Unfit { error, expires_at_ms }) = Unfit { error, expires_at_ms },
     ConditionFailed(propose_reply::ConditionFailed { current }) = ConditionFailed { current },
     FailedBefore(propose_reply::FailedBefore { version }) = FailedBefore { version },
+    MustWaitAt(proposer) = MustWait { proposer },
     // These numbers are the values of the protobuf enum `Plain`.
     Plain(1) = IdempotencyKeyReused {},
     Plain(2) = Conflict {},
@@ -291,6 +297,9 @@ values! {
 message!(proto::TraceStep { at_us, node, kind, peer, label, detail } = TraceStep);
 calls! {
     ProposeReply { verdict, steps, followers } = PeerReply::Proposed { verdict, steps, followers };
+    TurnRequest { key, place, wait_ms if u64::from(wait_ms) <= PROPOSAL_TIMEOUT_MS_MAX } =
+        PeerRequest::Turn { key, place, wait_ms };
+    TurnReply {} = PeerReply::Waited {};
 }
 
 fn read_verdict(wire: Option<propose_reply::Verdict>) -> Result<Box<Verdict>, Malformed> {

@@ -160,6 +160,9 @@ pub enum FailureKind {
          try again"
     )]
     Conflict,
+    /// The create has to wait in the line at this proposer: see [`crate::Node::wait_for_turn`].
+    #[error("the wait has ended before this request's turn; send it again with its ticket")]
+    NoTurn { proposer: NodeNum },
     /// The write is a retry, and a conditional write may build on one of its earlier attempts.
     #[error(
         "a conditional write may build on an earlier attempt of this write, and the retry would \

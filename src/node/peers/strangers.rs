@@ -50,6 +50,7 @@ pub(crate) fn check_request(
         | PeerRequest::CatchUp { .. }
         | PeerRequest::Access { partial: false, .. } => return Ok(()),
         PeerRequest::Propose { .. }
+        | PeerRequest::Turn { .. }
         | PeerRequest::Converge { .. }
         | PeerRequest::Access { partial: true, .. } => None,
         PeerRequest::FetchRange(comparison) => Some(comparison.epoch),

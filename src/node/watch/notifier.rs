@@ -85,7 +85,7 @@ pub(super) struct ChangeNotifier {
 }
 
 /// A waiting request. Dropping it removes the request from the notifier.
-pub(super) struct ChangeWaiter {
+pub(crate) struct ChangeWaiter {
     notifier: Arc<ChangeNotifier>,
     id: u64,
     filter: WatchFilter,
@@ -173,7 +173,7 @@ impl ChangeNotifier {
 impl ChangeWaiter {
     /// Waits for a matching change or the deadline. Returns a log position that the caller can skip
     /// ahead to, because none of the changes in between matched.
-    pub(super) async fn wait_for_change(&self, deadline: Instant) -> u64 {
+    pub(crate) async fn wait_for_change(&self, deadline: Instant) -> u64 {
         let _ = timeout_at(deadline, self.signal.notify.notified()).await;
         let waiters = self.notifier.waiters.lock();
         self.signal.unmatched_up_to.lock().take().unwrap_or(waiters.checked_up_to)

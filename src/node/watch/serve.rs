@@ -3,12 +3,18 @@
 use std::time::Duration;
 
 use a3_ports::{PeerError, PeerReply};
-use a3_types::{ChangesRequest, Epoch, LogPosition, NodeNum, WatchFilter};
+use a3_types::{ChangesRequest, Epoch, Key, LogPosition, NodeNum, WatchFilter};
 use tokio::time::Instant;
 
 use super::Watches;
+use super::notifier::ChangeWaiter;
 
 impl Watches {
+    /// Returns a waiter that is woken whenever this node stores a change of the key.
+    pub(crate) fn follow_local_changes(&self, key: &Key) -> ChangeWaiter {
+        self.notifier.register(WatchFilter::One(key.clone()))
+    }
+
     /// Returns the changes that this node stored after the requested log position. If there are
     /// none yet, waits up to the request's `wait_ms` for a change.
     ///

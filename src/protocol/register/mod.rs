@@ -4,7 +4,8 @@
 //! write must know what it replaces, so the replicas have to agree on that. `acceptor` contains the
 //! rules for promising and accepting. `proposer` takes the operations on a key through prepare and
 //! accept to the write that makes them visible, and `forwarding` chooses the node that does so.
-//! `results` makes retries safe, and `stub` saves a replica from storing a value twice.
+//! `results` makes retries safe, and `stub` saves a replica from storing a value twice. `line`
+//! lets the clients that wait for a lock take turns.
 //!
 //! Versions connect the two kinds of writes. A conditional write takes *the version that its
 //! condition was evaluated against*, and advances the counter to the next even number. It therefore
@@ -25,6 +26,7 @@
 
 mod acceptor;
 pub mod forwarding;
+pub mod line;
 mod promised_state;
 mod proposer;
 mod results;

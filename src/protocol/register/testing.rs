@@ -285,6 +285,7 @@ fn describe_verdict(verdict: &Verdict) -> String {
         Verdict::IdempotencyKeyReused => "key reused".into(),
         Verdict::Conflict => "conflict".into(),
         Verdict::Unfit { error, .. } => error.to_string(),
+        Verdict::MustWait { .. } => "must wait".into(),
         Verdict::VersionsExhausted => "exhausted".into(),
         Verdict::Unavailable { .. } => "unavailable".into(),
         Verdict::Unknown { .. } => "unknown".into(),

@@ -10,6 +10,7 @@ use super::proposal::{Proposal, ProposalTimeout, Verdict};
 use super::purge::{Floor, PurgeReply, PurgeStep};
 use super::register::{Register, ResultId, StoredResult};
 use super::scan::{ScanPage, ScanRequest};
+use crate::condition::Place;
 use crate::id::{Epoch, InstanceId, NodeNum, WriterId};
 use crate::key::{Key, Slot, Token};
 use crate::messages::health::HealthReport;
@@ -58,6 +59,9 @@ pub enum PeerRequest {
         /// Additional writes to the same key, to be decided in order.
         followers: Vec<Proposal>,
     },
+    /// Waits in the receiver's line for a key. The reply comes when it is this request's turn, or
+    /// after `wait_ms`.
+    Turn { key: Key, place: Place, wait_ms: u32 },
     /// Requests the digests of the sixteen children of each Merkle tree node in `spans`. The
     /// digests cover only the slots that both peers store in this epoch, minus `left_out`. All
     /// spans must be at the same depth, and their number must not exceed
@@ -199,6 +203,8 @@ pub enum PeerReply {
     /// Acknowledges `Gossip`, `Found` or `Founded`. `Found` and `Founded` are acknowledged only
     /// once their topology is on disk.
     Done,
+    /// Answers `Turn`.
+    Waited,
     NodeInfo {
         infos: Vec<NodeInfo>,
         digest: Vec<InfoVersion>,

@@ -81,6 +81,8 @@ pub enum Verdict {
     IdempotencyKeyReused,
     /// Other proposals preempted this one until its timeout. Nothing was or will be written.
     Conflict,
+    /// The create has to wait in the line at this proposer. Nothing was written or recorded.
+    MustWait { proposer: NodeNum },
     /// The key has reached the highest possible version. Nothing was written.
     VersionsExhausted,
     /// No majority of home replicas could be reached. Nothing was written.

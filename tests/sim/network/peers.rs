@@ -238,6 +238,7 @@ impl fmt::Display for RequestLabel<'_> {
             PeerRequest::FetchSlot { .. } => "fetch-slot",
             PeerRequest::FetchResults { .. } => "fetch-results",
             PeerRequest::Scan { .. } => "scan",
+            PeerRequest::Turn { .. } => "wait-for-turn",
             PeerRequest::Changes { .. } => "get-changes",
             PeerRequest::Propose { proposal, .. } => {
                 return write!(f, "propose {:?}: {}", proposal.key, proposal.op);

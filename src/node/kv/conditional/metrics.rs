@@ -51,6 +51,7 @@ impl Metrics {
             Verdict::Unavailable { .. } => 5,
             Verdict::Unknown { .. } => 6,
             Verdict::Unfit { .. } => 7,
+            Verdict::MustWait { .. } => return,
         };
         self.verdicts[index].increment(1);
     }

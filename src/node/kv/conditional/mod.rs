@@ -25,6 +25,7 @@
 
 mod age;
 mod forward;
+mod lines;
 pub(crate) mod metrics;
 mod propose;
 mod queue;
@@ -51,6 +52,8 @@ use super::request::{ConditionalPut, FailedCondition, Failure, FailureKind, Outc
 use crate::parts::NodeParts;
 use crate::trace;
 use age::Timing;
+use lines::Lines;
+pub(crate) use lines::Visit;
 use metrics::Metrics;
 use queue::ProposalQueue;
 use unused_ballots::UnusedBallots;
@@ -63,6 +66,7 @@ pub(crate) struct ConditionalWrites {
     parts: NodeParts,
     coordinator: Arc<Coordinator>,
     queue: ProposalQueue,
+    pub(crate) lines: Lines,
     unused_ballots: UnusedBallots,
     /// A permit for each batch that is being decided.
     batch_permits: Semaphore,
@@ -77,6 +81,7 @@ impl ConditionalWrites {
             parts: parts.clone(),
             coordinator: Arc::clone(coordinator),
             queue: ProposalQueue::default(),
+            lines: Lines::new(parts),
             unused_ballots: UnusedBallots::new(parts.options.memory.cache_bytes / 8),
             batch_permits: Semaphore::new(CONCURRENT_BATCHES),
             is_stopping: AtomicBool::new(false),
@@ -106,7 +111,10 @@ impl ConditionalWrites {
             }
         };
 
-        self.coordinator.record_write(is_delete, Level::Linearizable, started_at, &result);
+        // A create that has to wait is sent again, and counts then.
+        if !matches!(result, Err(Failure { kind: FailureKind::NoTurn { .. }, .. })) {
+            self.coordinator.record_write(is_delete, Level::Linearizable, started_at, &result);
+        }
         result
     }
 
@@ -212,6 +220,7 @@ fn client_result(verdict: Verdict, placement: Arc<Placement>) -> Result<Receipt,
         }
         Verdict::IdempotencyKeyReused => failure(FailureKind::IdempotencyKeyReused),
         Verdict::Conflict => failure(FailureKind::Conflict),
+        Verdict::MustWait { proposer } => failure(FailureKind::NoTurn { proposer }),
         Verdict::VersionsExhausted => failure(FailureKind::VersionsExhausted),
         Verdict::Unavailable { required, acked, failed } => {
             let reasons = failed.iter().map(|(_, reason)| reason);

@@ -49,6 +49,7 @@ pub(super) fn record_verdict(verdict: &Verdict) {
             "the Idempotency-Key was already used for another request".into()
         }
         Verdict::Conflict => "timed out competing with other conditional writes".into(),
+        Verdict::MustWait { proposer } => format!("waiting in line at {proposer}"),
         Verdict::VersionsExhausted => {
             "the key's conditional-write counter is at its maximum".into()
         }
