@@ -3,18 +3,21 @@
 
 const { TIMEOUT_MAX } = require("./check.js");
 const { LockLost, StoreError, closedError, isTransient } = require("./errors.js");
-const { LockWaiter } = require("./lock-waiter.js");
 const rest = require("./rest.js");
-const { countdown, now, onAbort, sleep } = require("./time.js");
+const { backoff, countdown, now, onAbort, sleep } = require("./time.js");
+const { WAIT_MIN } = require("./transport.js");
 
 /** @import { Election, Lock } from "./shapes.js" */
-/** @import { Transport } from "./transport.js" */
+/** @import { Transport, Wait } from "./transport.js" */
 
 // How long `close()` waits for the work to stop, and then for the release, in seconds.
 const WORK_TIMEOUT = 0.7;
 const RELEASE_TIMEOUT = 1.2;
 // Timers stop while the machine is suspended, so a lock holder also polls the clocks.
 const CLOCK_CHECK_INTERVAL = 0.25;
+// One request waits in line only briefly, because the holder's TTL counts from before the request.
+const WAIT_MAX = 1.5;
+const WAIT_SHARE_OF_TTL = 0.2;
 
 /** The life cycle of one lock: acquiring, renewing and releasing it. */
 class Lease {
@@ -33,6 +36,8 @@ class Lease {
    * @type {{request: rest.Request, remaining: () => number} | undefined}
    */
   #pending;
+  /** Keeps our place in line from one request to the next. @type {string | undefined} */
+  #ticket;
   /** Aborts the wait and the renewals. */
   #ended = new AbortController();
   #lost = new AbortController();
@@ -121,19 +126,23 @@ class Lease {
    * Sends the request, unless an earlier write is still pending, in which case that is retried.
    * @param {rest.Request} request
    * @param {number} timeout
+   * @param {Wait} [wait]
    */
-  async #write(request, timeout) {
+  async #write(request, timeout, wait) {
     if (this.#link !== this.#transport.link) throw closedError();
 
     const isRetry = Boolean(this.#pending);
     const pending = (this.#pending ??= { request, remaining: countdown(this.#ttl) });
+    const options = {
+      timeout,
+      signal: this.#ended.signal,
+      // A renewal is retried for as long as the lock lasts.
+      ...(this.#version && { failFast: false }),
+    };
     try {
-      const response = await this.#transport.request(pending.request, {
-        timeout,
-        signal: this.#ended.signal,
-        // A renewal is retried for as long as the lock lasts.
-        ...(this.#version && { failFast: false }),
-      });
+      const response = await (wait && !isRetry
+        ? this.#transport.requestInLine(request, wait, options)
+        : this.#transport.request(pending.request, options));
       this.#recordOutcome(response);
       this.#remaining = this.#version ? pending.remaining : () => 0;
       this.#transport.warnIfTwoCopies(rest.jsonOf(response));
@@ -148,6 +157,20 @@ class Lease {
   #recordOutcome({ status, headers }) {
     this.#pending = undefined;
     this.#version = status < 300 ? headers["a3-version"] : undefined;
+  }
+
+  /**
+   * @param {number} timeout
+   * @param {number} deadline
+   */
+  async #create(timeout, deadline) {
+    const ttl = this.#ttl;
+    const request = rest.write("PUT", this.#key, { ifAbsent: true, ttl, value: this.#holder });
+    const seconds = Math.min(WAIT_MAX, WAIT_SHARE_OF_TTL * ttl, deadline - now());
+
+    const response = await this.#write(request, timeout, { seconds, ticket: this.#ticket });
+    this.#ticket = response.headers["a3-ticket"] ?? this.#ticket;
+    return response;
   }
 
   /** @param {number} timeout */
@@ -165,12 +188,12 @@ class Lease {
    * @param {boolean} survivesOutage
    */
   async #acquire(deadline, survivesOutage) {
-    const ttl = this.#ttl;
+    const { signal } = this.#ended;
     const defaultTimeout = this.#transport.timeout;
-    const waiter = new LockWaiter(this.#transport, this.#key, deadline, this.#ended.signal);
+    let failures = 0;
 
     for (let attempt = 0; ; attempt++) {
-      if (this.#ended.signal.aborted) throw closedError();
+      if (signal.aborted) throw closedError();
       const timeout = attempt
         ? Math.min(defaultTimeout, Math.max(deadline - now(), 2 * this.#transport.attemptTimeout))
         : defaultTimeout;
@@ -178,13 +201,9 @@ class Lease {
       const startedAt = now();
       let response;
       try {
-        if (!this.#version)
-          response = await this.#write(
-            rest.write("PUT", this.#key, { ifAbsent: true, ttl, value: this.#holder }),
-            timeout,
-          );
-        // Renew right away if retries have used up much of the TTL.
-        if (this.#version && this.#remaining() < (ttl * 2) / 3) await this.#renew(timeout);
+        if (!this.#version) response = await this.#create(timeout, deadline);
+        // Renew right away if the wait and retries have used up much of the TTL.
+        if (this.#version && this.#remaining() < (this.#ttl * 2) / 3) await this.#renew(timeout);
         if (this.#remaining() > 0) return;
       } catch (error) {
         if (!isTransient(error) || !(attempt || survivesOutage) || now() >= deadline) throw error;
@@ -196,7 +215,14 @@ class Lease {
 
       if (now() >= deadline)
         throw new DOMException(`another client has the lock "${this.#key}"`, "TimeoutError");
-      await waiter.wait(response, now() - startedAt);
+
+      if (response?.status === 409) {
+        // It is not our turn yet. The pause matters only if a stopping node has cut the wait short.
+        failures = 0;
+        await sleep(startedAt + WAIT_MIN - now(), signal);
+      } else {
+        await backoff(failures++, signal, deadline - now());
+      }
     }
   }
 

@@ -7,7 +7,7 @@ const TIMED_OUT =
   "timed out. If the node is up, you may have hit the browser's limit of six connections to it, " +
   "which all tabs share: each watch or mirror takes one";
 
-// Long polls must leave most of those connections to other requests, such as a lock's renewals.
+// Waiters must leave most of those connections to other requests, such as a lock's renewals.
 const LONG_POLLS_MAX = 1;
 
 const timers = { clearTimeout, performance, setTimeout };

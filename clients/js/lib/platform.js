@@ -19,8 +19,9 @@ const { UndiciConnections } = require("./undici.js");
  */
 
 const TIMED_OUT = "timed out";
-// The long polls that a client may have open at once. A node accepts up to 512.
-const LONG_POLLS_MAX = 64;
+// How many of a client's requests may wait at a node. A node accepts up to 512, and Bun sends only
+// 256 requests at once.
+const LONG_POLLS_MAX = 128;
 
 // A test may have replaced the globals even before this module is loaded. Sinon also replaces the
 // exports of Node's modules, and keeps the real timers in its clock.

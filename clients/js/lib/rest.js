@@ -54,12 +54,12 @@ const duration = (ttl) => (typeof ttl === "number" ? `${Math.ceil(ttl * 1000)}ms
  * @param {Record<string, string | number | undefined>} query
  */
 function target(path, query) {
-  let text = "";
+  let text = path;
   for (const [name, value] of Object.entries(query)) {
     if (value !== undefined && value !== "")
-      text += `${text ? "&" : "?"}${name}=${percentEncode(String(value))}`;
+      text += `${text.includes("?") ? "&" : "?"}${name}=${percentEncode(String(value))}`;
   }
-  return path + text;
+  return text;
 }
 
 /**
@@ -83,17 +83,6 @@ function forKey(method, key, { onTrace }, query) {
  */
 const read = (key, options, defaultLevel) =>
   forKey("GET", key, options, { consistency: options.consistency ?? defaultLevel });
-
-/**
- * @param {string} key
- * @param {string} version
- * @param {number} seconds
- * @returns {Request}
- */
-const longPoll = (key, version, seconds) => ({
-  ...forKey("GET", key, {}, { consistency: "quorum", wait: duration(seconds) }),
-  headers: { "If-None-Match": `"${version}"` },
-});
 
 /** @param {PutOptions} options */
 const dependsOnEarlierWrites = ({ ttl, ifMatch, ifAbsent, ifExists, idempotencyKey }) =>
@@ -325,7 +314,7 @@ function isResult({ path }, response) {
   const { status } = response;
   if (!path.startsWith("/kv/")) return status === 200;
   if (status < 300 || status === 304 || status === 412) return true;
-  return ["no-such-key", "out-of-range"].includes(jsonOf(response)?.code);
+  return ["no-such-key", "no-turn", "out-of-range"].includes(jsonOf(response)?.code);
 }
 
 /** @param {any} cause */
@@ -399,7 +388,6 @@ module.exports = {
   isResult,
   jsonOf,
   levelOfWrite,
-  longPoll,
   putOperation,
   read,
   sortable,

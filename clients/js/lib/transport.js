@@ -6,7 +6,7 @@ const { Link } = require("./link.js");
 const { LONG_POLLS_MAX, TIMED_OUT } = require("./platform.js");
 const { writableClusters } = require("./redirects.js");
 const rest = require("./rest.js");
-const { Attempts } = require("./retries.js");
+const { Attempts, attemptTimeoutOf } = require("./retries.js");
 const { Semaphore } = require("./semaphore.js");
 const { startTimer, clearTimeout, now, onAbort, backoff, sleep } = require("./time.js");
 const { ValueSizes } = require("./value-sizes.js");
@@ -14,6 +14,7 @@ const { ValueSizes } = require("./value-sizes.js");
 /** @import { Attempt } from "./link.js" */
 /** @import { Follower, Redirect } from "./redirects.js" */
 /** @import { Request, Response } from "./rest.js" */
+/** @typedef {{seconds: number, ticket?: string}} Wait The ticket keeps an earlier wait's place. */
 /**
  * @typedef {object} SendOptions
  * @property {number} [timeout]
@@ -34,6 +35,8 @@ const WARNING_INTERVAL = 10;
 // A hedged request is resent at this interval until it succeeds, up to `HEDGES_MAX` copies.
 const HEDGE_DELAY = 0.15;
 const HEDGES_MAX = 8;
+// The shortest wait that a node accepts, in seconds.
+const WAIT_MIN = 0.05;
 
 // Without a limit, the calls of a large `Promise.all` would delay each other until all time out.
 // Retries have a separate limit, so calls that keep failing do not block the others.
@@ -228,25 +231,33 @@ class Transport {
   }
 
   /**
-   * Returns the status of a long poll, or undefined if it got no response or was not sent. A poll
-   * only saves time, so it is not retried, and its failure does not count against the node.
+   * Sends a create that waits for its turn in the key's line. A retry does not wait, because an
+   * earlier attempt may have created the very value that it would wait for.
    * @param {Request} request
-   * @param {number} node
-   * @param {number} limit The timeout in seconds.
-   * @param {AbortSignal} signal
+   * @param {Wait} wait
+   * @param {SendOptions & {timeout: number}} sendOptions
    */
-  async longPoll(request, node, limit, signal) {
-    const { link } = this;
-    if (this.#longPollCount >= LONG_POLLS_MAX || signal.aborted) return undefined;
+  async requestInLine(request, wait, sendOptions) {
+    // The wait is part of an ordinary attempt, so an unresponsive node is noticed as soon as ever.
+    const limit = attemptTimeoutOf(this.link.nodes, sendOptions.timeout, this.attemptTimeout);
+    const seconds = Math.min(wait.seconds, limit / 2);
+    if (seconds < WAIT_MIN || this.#longPollCount >= LONG_POLLS_MAX)
+      return this.request(request, sendOptions);
+
+    const { path } = request;
+    const stopWaiting = () => (request.path = path);
+    request.path = rest.target(path, { wait: rest.duration(seconds), ticket: wait.ticket });
 
     this.#longPollCount++;
-    const outcome = await withTimeout(limit, signal, async (abort) => {
-      const incoming = await link.send(request, { link, node, limit, abort });
-      await incoming.bytes();
-      return incoming.statusCode;
-    });
-    this.#longPollCount--;
-    return "result" in outcome ? outcome.result : undefined;
+    try {
+      return await this.request(request, { ...sendOptions, onRetry: stopWaiting });
+    } catch (error) {
+      if (error instanceof StoreError) explainOldNode(error);
+      throw error;
+    } finally {
+      this.#longPollCount--;
+      stopWaiting();
+    }
   }
 
   /**
@@ -427,6 +438,13 @@ function explainSlowUpload(error, { body = "" }) {
   setMessage(error, `${error.message}. ${advice}`);
 }
 
+/** @param {StoreError} error The error of a create with `wait`. */
+function explainOldNode(error) {
+  if (error.status !== 400 || !/\bwait\b/.test(error.message)) return;
+
+  setMessage(error, `${error.message}. Locks need a3.store 0.14.0: upgrade the nodes first`);
+}
+
 /**
  * Fails on time even if the work ignores the abort, as undici does while it connects.
  * @template T
@@ -467,4 +485,4 @@ function withTimeout(seconds, signal, work) {
  */
 const transports = new WeakMap();
 
-module.exports = { STREAM_IDLE_TIMEOUT, Transport, transports };
+module.exports = { STREAM_IDLE_TIMEOUT, Transport, WAIT_MIN, transports };

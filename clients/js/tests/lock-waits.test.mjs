@@ -1,112 +1,113 @@
-// How a waiter learns that a lock is free, against a fake node.
+// How a lock's waiters stand in line, against a fake node.
 
 import assert from "node:assert/strict";
 import test from "node:test";
-import { setTimeout as sleep } from "node:timers/promises";
 import { connect } from "a3-store";
-import { serve } from "./helpers.mjs";
+import { eventually, numbered, serve } from "./helpers.mjs";
 
-function respond(response, status, version = "1-1-0") {
-  response.writeHead(status, { "A3-Version": version, ...(status >= 400 && { "Content-Type": "application/problem+json" }) }).end();
-}
+const CODES = { 400: "bad-request", 409: "no-turn", 412: "condition-failed", 503: "overloaded" };
 
-/** Returns the requests of a lock's acquisition. The node answers with these statuses, or not at all for null. */
-async function acquire(t, statuses) {
-  // Without this, a slow machine would cause a cooldown.
-  t.mock.method(Math, "random", () => 0);
-
+/** Starts a node that answers with these statuses and then with 200. It ignores a request for null. */
+async function fakeNode(t, statuses, detail = "") {
   const requests = [];
   const address = await serve(t, (request, response) => {
-    const isPoll = request.url.includes("wait=");
-    requests.push(isPoll ? `poll ${request.headers["if-none-match"]}` : request.method);
+    const query = Object.fromEntries(new URL(request.url, "http://node").searchParams);
+    requests.push({ ...query, method: request.method, id: request.headers["idempotency-key"], socket: request.socket });
 
     const [status = 200] = statuses.splice(0, 1);
-    if (status) respond(response, status, `1-1-${requests.length}`);
-  });
+    if (!status) return;
+    if (status < 400) return response.writeHead(status, { "A3-Version": "1-1-0" }).end();
 
-  await connect(address, { timeout: 30 }).lock("report", () => {}, { wait: 10 });
-  return requests.slice(0, -1);
+    const ticket = query.wait && { "A3-Ticket": query.ticket ?? `ticket-${requests.length}` };
+    response.writeHead(status, { "Content-Type": "application/problem+json", ...ticket });
+    response.end(JSON.stringify({ code: CODES[status], detail, outcome: "not_applied" }));
+  });
+  return { address, requests };
 }
 
-test("a waiter polls the holder's version", async (t) => {
-  assert.deepEqual(await acquire(t, [412, 404, 201]), ["PUT", 'poll "1-1-1"', "PUT"]);
+/** Returns the creates that are sent to get a lock. */
+async function createsOf(t, statuses, lockOptions, clientOptions) {
+  const { address, requests } = await fakeNode(t, statuses);
+  await connect(address, { timeout: 30, onWarning() {}, ...clientOptions }).lock("report", () => {}, lockOptions);
+  return requests.filter(({ method }) => method === "PUT");
+}
+
+test("every request waits, and later ones keep the first one's place", async (t) => {
+  const creates = await createsOf(t, [409, 412, 409, 201]);
+
+  assert.deepEqual(creates.map(({ wait }) => wait), ["1500ms", "1500ms", "1500ms", "1500ms"]);
+  assert.deepEqual(creates.map(({ ticket }) => ticket), [undefined, "ticket-1", "ticket-1", "ticket-1"]);
+  assert.equal(new Set(creates.map(({ id }) => id)).size, 4);
 });
 
-test("a waiter that has lost a race polls the new holder's version", async (t) => {
-  const requests = await acquire(t, [412, 404, 412, 404, 201]);
+test("a wait is limited by the ttl, the attempt's timeout and the caller's wait", async (t) => {
+  const waitOf = async (...options) => (await createsOf(t, [201], ...options))[0].wait;
 
-  assert.deepEqual(requests, ["PUT", 'poll "1-1-1"', "PUT", 'poll "1-1-3"', "PUT"]);
+  assert.equal(await waitOf({ ttl: 5 }), "1000ms");
+  assert.equal(await waitOf({}, { attemptTimeout: 2 }), "1000ms");
+  assert.ok(parseInt(await waitOf({ wait: 1 })) <= 1000);
+  assert.equal(await waitOf({ wait: 0 }), undefined);
 });
 
-for (const status of [200, 304, 403, 503, null]) {
-  test(`a waiter tries again after a poll that gets ${status ?? "no response"}`, async (t) => {
-    assert.deepEqual(await acquire(t, [412, status, 201]), ["PUT", 'poll "1-1-1"', "PUT"]);
+for (const status of [null, 503]) {
+  test(`the retry of a request that got ${status ?? "no response"} does not wait, and keeps the ticket`, async (t) => {
+    const [, failed, retry, next] = await createsOf(t, [409, status, 412, 201], {}, { attemptTimeout: 1 });
+
+    assert.equal(retry.id, failed.id);
+    assert.equal(retry.wait, undefined);
+    assert.equal(next.ticket, "ticket-1");
   });
 }
 
-/** Returns the attempts after which a waiter polls. The lock has a new holder at each attempt. */
-async function pollsOf(t, attemptsMax, pollStatus, attemptMs = 0) {
-  let attempts = 0;
-  const polls = [];
-  const address = await serve(t, async (request, response) => {
-    if (request.method === "GET") {
-      polls.push(attempts);
-      return respond(response, pollStatus);
-    }
-    await sleep(attemptMs);
-    respond(response, ++attempts < attemptsMax ? 412 : 200, `1-1-${attempts}`);
-  });
+test("a create whose call has timed out is retried without a wait", async (t) => {
+  const [, failed, retry] = await createsOf(t, [409, null, 201], {}, { timeout: 1 });
 
-  await connect(address, { timeout: 30 }).lock("report", () => {});
-  return polls;
-}
-
-test("a waiter does not poll while its attempts are slow", async (t) => {
-  t.mock.method(Math, "random", () => 0.5);
-
-  assert.deepEqual(await pollsOf(t, 4, 404, 100), []);
+  assert.ok(failed.wait);
+  assert.equal(retry.id, failed.id);
+  assert.equal(retry.wait, undefined);
 });
 
-test("a waiter hesitates after the release of a lock that was held for long", async (t) => {
-  t.mock.method(Math, "random", () => 0);
-  let releasedAt;
-  let attemptedAt;
-  const address = await serve(t, async (request, response) => {
-    if (request.method === "GET") {
-      await sleep(400);
-      Math.random.mock.mockImplementation(() => 1);
-      releasedAt = performance.now();
-      return respond(response, 404);
-    }
-    if (releasedAt) attemptedAt ??= performance.now();
-    respond(response, releasedAt ? 200 : 412, "1-1-1");
-  });
+test("a holder renews first if its create has used up much of the ttl", async (t) => {
+  const { address, requests } = await fakeNode(t, [null, 201]);
+  const store = connect(address, { timeout: 30, attemptTimeout: 1.5, onWarning() {} });
 
-  await connect(address, { timeout: 30 }).lock("report", () => {});
+  const methods = await store.lock("report", () => requests.map(({ method }) => method), { ttl: 4 });
 
-  assert.ok(attemptedAt - releasedAt >= 35, `it tried after ${attemptedAt - releasedAt} ms`);
+  assert.deepEqual(methods, ["PUT", "PUT", "PATCH"]);
 });
 
-test("a waiter does not hesitate after the release of a version with an even checksum", async (t) => {
-  // After the release, any hesitation would last until the end of the wait.
-  let isReleased = false;
-  t.mock.method(Math, "random", () => (isReleased ? Infinity : 0));
-  const address = await serve(t, (request, response) => {
-    if (request.method === "GET") {
-      isReleased = true;
-      return respond(response, 404);
-    }
-    respond(response, isReleased ? 200 : 412, "1-1-0");
-  });
-  const waitEndsAt = performance.now() + 20_000;
+test("a closed waiter leaves the line, and releases a lock that it has just got", async (t) => {
+  const { address, requests } = await fakeNode(t, [null, 201]);
+  const store = connect(address, { timeout: 30, attemptTimeout: 30 });
+  const waiter = assert.rejects(store.lock("report", () => assert.fail()), { code: "closed" });
+  await eventually(() => requests.length);
 
-  const acquiredAt = await connect(address, { timeout: 30 }).lock("report", () => performance.now(), { wait: 21 });
+  await store.close();
+  await waiter;
 
-  assert.ok(acquiredAt < waitEndsAt);
+  const [waiting, retry] = requests;
+  await eventually(() => waiting.socket.destroyed, 10);
+  assert.ok(waiting.wait);
+  assert.equal(retry.id, waiting.id);
+  assert.equal(retry.wait, undefined);
+  assert.equal(requests.at(-1).method, "DELETE");
 });
 
-test("a waiter stops polling after a node has refused a poll", async (t) => {
-  t.mock.method(Math, "random", () => 0);
+test("waiters beyond the client's limit do not delay a free lock", async (t) => {
+  const { address, requests } = await fakeNode(t, Array(128).fill(null));
+  const store = connect(address, { timeout: 30, attemptTimeout: 30 });
+  const waiters = Promise.allSettled(numbered("busy", 128).map((key) => store.lock(key, () => {})));
+  await eventually(() => requests.length === 128);
 
-  assert.deepEqual(await pollsOf(t, 6, 503), [1]);
+  await store.lock("free", () => {});
+
+  assert.equal(requests.filter(({ wait }) => wait).length, 128);
+  await store.close();
+  await waiters;
+});
+
+test("a node that does not know `wait` must be upgraded", async (t) => {
+  const { address } = await fakeNode(t, [400], "unknown parameter `wait`");
+
+  await assert.rejects(connect(address).lock("report", () => {}), /upgrade the nodes first/);
 });

@@ -50,6 +50,12 @@ def test_held_writes() -> None:
         say(run("node", "--test-reporter=spec", f"{name}.test.mjs", timeout=300))
 
 
+def test_lock_turns() -> None:
+    """Workers that retake a lock are served in turn, and a waiter may be closed or outwait its TTL."""
+    install()
+    say(run("node", "--test-reporter=spec", "lock-turns.test.mjs", timeout=300))
+
+
 def test_slow_links() -> None:
     """Listings shrink their pages, and connections wait for a distant host."""
     install(SESSIONS)
