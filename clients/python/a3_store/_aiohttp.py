@@ -92,8 +92,8 @@ class AsyncIo:
     is_blocking = False
 
     def __init__(self) -> None:
-        # Keyed by process, event loop and `is_stream`. Streams get a separate session so that they
-        # cannot use up the connections that ordinary requests need.
+        # Keyed by process, event loop and `is_lasting`. Streams and requests that wait in line get
+        # a separate session, so that they cannot use up the connections of ordinary requests.
         self.sessions: dict[tuple[int, asyncio.AbstractEventLoop, bool], aiohttp.ClientSession] = {}
         # Keeps tasks alive, because the event loop only holds weak references to them.
         self.tasks: set[asyncio.Task[Any]] = set()
@@ -117,7 +117,7 @@ class AsyncIo:
         url = URL(address.url + request.target, encoded=True)
         headers = address.headers | request.headers
         tls = address.tls or True
-        session = await self.session(request.is_stream)
+        session = await self.session(request.is_stream or bool(request.wait_until))
 
         try:
             if request.is_stream:
@@ -152,13 +152,13 @@ class AsyncIo:
         except NETWORK_ERRORS as error:
             raise address.error(error, was_sent=True) from error
 
-    async def session(self, is_stream: bool) -> aiohttp.ClientSession:
-        owner = (os.getpid(), asyncio.get_running_loop(), is_stream)
+    async def session(self, is_lasting: bool) -> aiohttp.ClientSession:
+        owner = (os.getpid(), asyncio.get_running_loop(), is_lasting)
         if owner not in self.sessions:
             await self.close_sessions(None)
 
         if owner not in self.sessions:
-            connector = Connector(0 if is_stream else CONNECTIONS_MAX)
+            connector = Connector(0 if is_lasting else CONNECTIONS_MAX)
             self.sessions[owner] = aiohttp.ClientSession(
                 connector=connector,
                 cookie_jar=aiohttp.DummyCookieJar(),

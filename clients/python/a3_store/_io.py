@@ -103,7 +103,10 @@ class Io(Protocol):
         """Waits for the first of the signals, or for the timeout."""
 
     def spawn(self, coroutine: Coro[T], stop: Signal) -> Job[T]:
-        """Starts a job. `stop` cancels a task, but a thread must check the signal itself."""
+        """Starts a job. `stop` cancels a task, but a thread must check the signal itself.
+
+        Either way, it closes the connection of a request that waits in line.
+        """
 
     async def close(self) -> None:
         """Closes the connections. A later request opens new ones."""

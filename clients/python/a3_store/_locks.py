@@ -13,9 +13,9 @@ from . import _requests as requests
 from ._clock import monotonic
 from ._errors import LockLost, StoreError, closed_error, log
 from ._io import Signal, block
-from ._lock_waiter import LockWaiter, Refusal
-from ._requests import Consistency, Duration, Request
-from ._responses import sortable
+from ._requests import WAIT_MIN, Consistency, Duration, Request
+from ._responses import Response, sortable
+from ._retries import backoff
 from ._transport import HEDGE_DELAY, Transport
 
 # The longest that `close()` waits for work to stop and its lock to be released, in seconds.
@@ -24,7 +24,10 @@ CLOSE_TIMEOUT = 1.5
 CLOCK_CHECK_INTERVAL = 0.25
 # How long a candidate waits before campaigning again, which gives others a chance to win.
 CAMPAIGN_DELAY = 1
-# A waiter's attempt is often slow because it queues behind its rivals, so copies would not help.
+# Each wait in line is short, because it uses up the TTL, and a node that hangs looks the same.
+WAIT_MAX = 1.5
+WAIT_SHARE_OF_TTL = 0.2
+# How long after the end of such a wait its request is hedged.
 WAITER_HEDGE_DELAY = 1
 
 # Every lease in this process, tracked from its first request until it is released.
@@ -125,6 +128,7 @@ class Lease:
         # A write with an unknown outcome, and the lock's expiry if it was applied. Retrying that
         # write is the only way to learn the lock's version.
         self._pending: tuple[Request, Expiry] | None = None
+        self._ticket: str | None = None
         self._release_once = threading.Lock()
 
     @property
@@ -151,25 +155,21 @@ class Lease:
         options = self.options
         timeout = self.transport.settings.timeout
         deadline = monotonic() + options.wait
-        waiter = LockWaiter(self.transport, options.key, deadline, self.ended)
         failure: StoreError | None = None
+        attempt_timeout = timeout
+        node = None
+        setbacks = 0
 
         while True:
-            started_at = monotonic()
-            refusal = None
+            has_waited = False
             try:
-                refusal = await self._write(
-                    min(timeout, max(deadline - monotonic(), 1)) if waiter.attempts else timeout,
-                    WAITER_HEDGE_DELAY
-                    if waiter.attempts and deadline - monotonic() > timeout
-                    else HEDGE_DELAY,
-                )
+                node, has_waited = await self._take_turn(deadline, attempt_timeout, node)
                 survives_outage = True
                 failure = None
 
                 # Renew right away if retries have used up much of the TTL.
                 if self.version and self.remaining < options.ttl * 2 / 3:
-                    await self._write(timeout)
+                    await self._write(self._renewal(), timeout)
 
                 # Set before the check, so that a concurrent `close()` cannot miss the work.
                 self._was_acquired = self.expiry.remaining > 0
@@ -183,10 +183,53 @@ class Lease:
                         "still waiting for the lock %r after an error: %s", options.key, error
                     )
                 failure = error
+                node = None
 
             if monotonic() >= deadline:
                 raise TimeoutError(f"another client has the lock {options.key!r}") from failure
-            await waiter.wait(refusal, monotonic() - started_at)
+            if has_waited:
+                setbacks = 0
+            else:
+                pause = min(backoff(setbacks), deadline - monotonic())
+                await self.io.wait(self.ended, timeout=pause)
+                setbacks += 1
+            attempt_timeout = min(timeout, max(deadline - monotonic(), 1))
+
+    async def _take_turn(
+        self, deadline: float, timeout: float, node: int | None
+    ) -> tuple[int | None, bool]:
+        """Waits in line once, at `node` if one is known to respond.
+
+        Returns the node that has responded, and whether the wait ran out without a turn.
+        """
+        options = self.options
+        if self.version:  # The lock was taken, but its first renewal has failed.
+            await self._write(self._renewal(), timeout)
+            return None, False
+
+        # A node that has not responded yet may hang, so the wait must end before the first hedge.
+        wait = WAIT_MIN
+        hedge_delay = HEDGE_DELAY
+        if node is not None:
+            wait = min(WAIT_MAX, WAIT_SHARE_OF_TTL * options.ttl, deadline - monotonic())
+            hedge_delay = wait + WAITER_HEDGE_DELAY
+
+        request = requests.write(
+            "PUT", options.key, {"if_absent": True}, options.holder, ttl=options.ttl
+        )
+        request.ticket = self._ticket
+        if deadline - monotonic() >= WAIT_MIN:
+            request.wait_until = monotonic() + wait
+
+        try:
+            response = await self._write(request, timeout, hedge_delay, node)
+        except StoreError as error:
+            if error.status == 400 and "wait" in str(error):
+                error.args = (f"locks need a3.store 0.14.0, so upgrade the nodes first: {error}",)
+            raise
+        finally:
+            self._ticket = request.ticket
+        return request.answered_by, response.is_no_turn and not request.wait()
 
     def _start_holding(self) -> Lock:
         if self._survives_close:
@@ -226,22 +269,28 @@ class Lease:
             self.io.spawn(self._delete(), self.released).listen(self.released.set)
         await self.io.wait(self.released, timeout=timeout)
 
-    async def _write(self, timeout: float, hedge_delay: float = HEDGE_DELAY) -> Refusal | None:
-        """Tries to acquire the lock, or renews it."""
-        key = self.options.key
-        ttl = self.options.ttl
+    def _renewal(self) -> Request:
+        options = self.options
+        request = requests.write("PATCH", options.key, {"if_match": self.version}, ttl=options.ttl)
+        request.is_renewal = True
+        return request
+
+    async def _write(
+        self,
+        request: Request,
+        timeout: float,
+        hedge_delay: float = HEDGE_DELAY,
+        node: int | None = None,
+    ) -> Response:
+        """Sends a create or a renewal, or else the pending one, and takes note of the result."""
         if self.ended.is_set or self._has_left_cluster:
             raise closed_error()
 
-        if self.version:
-            request = requests.write("PATCH", key, {"if_match": self.version}, ttl=ttl)
-            request.is_renewal = True
-        else:
-            request = requests.write("PUT", key, {"if_absent": True}, self.options.holder, ttl=ttl)
-        request, expiry = self._pending = self._pending or (request, Expiry.after(ttl))
-
+        request, expiry = self._pending = self._pending or (request, Expiry.after(self.options.ttl))
         try:
-            response = await self.transport.send_hedged(request, self.ended, timeout, hedge_delay)
+            response = await self.transport.send_hedged(
+                request, self.ended, timeout, hedge_delay, node
+            )
         except StoreError:
             if not (request.may_be_applied or self.ended.is_set):
                 self._pending = None
@@ -250,11 +299,10 @@ class Lease:
         self.version, self.expiry = (
             (response.version, expiry) if response.status < 300 else ("", EXPIRED)
         )
-        self._pending = None
+        if not (response.is_no_turn and request.may_be_applied):
+            self._pending = None
         self.transport.warn_if_two_copies(response.json())
-
-        is_refused = response.status == 412 and response.version
-        return Refusal(response.version, request.answered_by or 0) if is_refused else None
+        return response
 
     async def _renew(self) -> None:
         try:
@@ -264,7 +312,7 @@ class Lease:
                     continue
 
                 expiry = self.expiry
-                await self._write(remaining)
+                await self._write(self._renewal(), remaining)
                 if (
                     expiry.remaining <= 0
                 ):  # Too late: the holder may already have seen `held` as false.
@@ -286,6 +334,8 @@ class Lease:
         timeout = min(self.options.ttl, self.transport.settings.timeout)
         with contextlib.suppress(StoreError):  # If the delete fails, the lock simply expires.
             if pending:
+                # A result under its idempotency key also keeps a late copy from taking the lock.
+                pending[0].wait_until = 0
                 response = await self.transport.send_hedged(pending[0], self.released, timeout)
                 version = response.version if response.status < 300 else ""
             request = requests.write("DELETE", self.options.key, {"if_match": version})

@@ -7,11 +7,12 @@ import operator
 import os
 import re
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from typing import Literal, SupportsFloat, TypedDict, get_args
 from urllib.parse import quote
 
+from ._clock import monotonic
 from ._errors import NotJson, log
 from ._responses import Json
 
@@ -27,6 +28,8 @@ LISTING_LEVELS: tuple[Consistency, ...] = ("quorum", "one")
 WATCH_LEVELS: tuple[Consistency, ...] = ("quorum",)
 KEY_BYTES_MAX = 1024
 TTL_MAX = 9999 * 86400
+# The shortest `wait` that a node accepts, in seconds.
+WAIT_MIN = 0.05
 
 
 class UpdateOptions(TypedDict, total=False):
@@ -69,6 +72,18 @@ class Request:
     """The method, if its effect does not depend on earlier writes."""
     abandoned_until: float | None = None
     """The deadline of the last attempt that may still be in transit."""
+    wait_until: float = 0
+    """Until when this create may wait in its key's line."""
+    ticket: str | None = None
+    """The place in that line, once a node has reported it."""
+
+    def wait(self) -> float:
+        """Returns how long an attempt that starts now waits in line."""
+        remaining = self.wait_until - monotonic()
+        # After an unknown outcome, the value that it would wait for may be its own.
+        if remaining <= 0 or self.may_be_applied:
+            return 0
+        return max(remaining, WAIT_MIN)
 
 
 def text_of(value: object) -> str:
@@ -95,9 +110,11 @@ def key_path(key: str) -> str:
     return "/kv/" + quote(raw, safe="" if may_be_normalized else "/")
 
 
-def long_poll(key: str, version: str, wait: float) -> Request:
-    path = target(key_path(key), consistency="quorum", wait=ttl_text(wait))
-    return Request("GET", path, None, {"If-None-Match": f'"{version}"'})
+def with_wait(request: Request, wait: float) -> Request:
+    if not wait:
+        return request
+    path = target(request.target, wait=ttl_text(wait), ticket=request.ticket)
+    return replace(request, target=path)
 
 
 def write(

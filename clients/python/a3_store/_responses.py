@@ -56,6 +56,11 @@ class Response:
         text = self.headers.get("A3-Expires-At")
         return datetime.fromisoformat(text.replace("Z", "+00:00")).timestamp() if text else None
 
+    @property
+    def is_no_turn(self) -> bool:
+        """Whether a create has waited in line without getting its turn."""
+        return self.status == 409 and self.json().get("code") == "no-turn"
+
     def json(self) -> Json:
         """Parses the body. Returns `{}` if it is not a JSON object, like a proxy's error page."""
         try:
@@ -105,7 +110,7 @@ class Response:
         if self.status == 404:
             is_result = self.json().get("code") == "no-such-key"
         else:
-            is_result = self.status < 300 or self.status in (304, 412)
+            is_result = self.status < 300 or self.status in (304, 412) or self.is_no_turn
         if not is_result:
             raise self.error()
         return self

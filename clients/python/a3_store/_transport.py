@@ -10,7 +10,7 @@ from ._clock import monotonic
 from ._errors import StoreError, closed_error, log, set_outcome
 from ._identity import CLUSTER_HEADER
 from ._io import Io, Job, Signal, T
-from ._requests import Callback, Request, check_callback, new_id, target
+from ._requests import Callback, Request, check_callback, new_id, target, with_wait
 from ._responses import Json, Response
 from ._retries import Attempts
 from ._routes import Routes
@@ -20,8 +20,6 @@ from ._value_sizes import ValueSizes
 # A hedged request is resent at this interval until a node responds, up to `HEDGES_MAX` copies.
 HEDGE_DELAY = 0.15
 HEDGES_MAX = 9
-# The long polls that a client may have open at once, which leaves connections for other requests.
-LONG_POLLS_MAX = 64
 TRACE_TIMEOUT = 2
 WARNING_INTERVAL = 10
 # A body of at least this many bytes may be too large to upload within one attempt.
@@ -54,7 +52,6 @@ class Transport:
         self.final_errors: tuple[type[StoreError], ...] = ()
         """Transient errors that are not retried because the caller has a fallback."""
         self._closing = Signal()
-        self._long_polls: set[Signal] = set()
         self._has_warned = False
         self._logged_at = self._succeeded_at = -math.inf
         self._hold_logged_at = -math.inf
@@ -143,7 +140,8 @@ class Transport:
                     if request.is_write and error.may_be_applied:
                         request.may_be_applied = True
                         request.first_attempt_at = request.first_attempt_at or started_at
-                    if isinstance(error, self.final_errors) or routes is not self.routes:
+                    is_final = isinstance(error, self.final_errors) or error.code == "closed"
+                    if is_final or routes is not self.routes:
                         raise
                     delay = attempts.on_failure(error, elapsed)
                     if request.stops_if_uncertain and error.may_be_applied:
@@ -184,6 +182,8 @@ class Transport:
     async def _attempt(self, request: Request, attempts: Attempts, limit: float) -> Response:
         routes = attempts.routes
         address = routes.addresses[attempts.node]
+        wait = request.wait()
+        limit += wait  # A node that lets a request wait is not slow.
 
         is_confined = request.is_write and self._follows_tests
         test_clusters = _redirects.writable_clusters() if is_confined else None
@@ -201,7 +201,7 @@ class Transport:
         deadline = monotonic() + limit
         may_arrive_late = True  # Stays true if the call is canceled.
         try:
-            response = await self._send(address, request, limit)
+            response = await self._send(address, with_wait(request, wait), limit)
             # A proxy that reports an error may still deliver the request.
             may_arrive_late = response.status >= 500 and "code" not in response.json()
         except StoreError as error:
@@ -221,6 +221,7 @@ class Transport:
         if request.is_write:
             routes.clock.learn(response)
         request.answered_by = attempts.node
+        request.ticket = response.headers.get("A3-Ticket", request.ticket)
         routes.has_connected = True
         return response
 
@@ -230,9 +231,14 @@ class Transport:
         return response
 
     async def send_hedged(
-        self, request: Request, stop: Signal, timeout: float, delay: float = HEDGE_DELAY
+        self,
+        request: Request,
+        stop: Signal,
+        timeout: float,
+        delay: float = HEDGE_DELAY,
+        first: int | None = None,
     ) -> Response:
-        """Sends a write to more and more nodes until one responds.
+        """Sends a write to more and more nodes until one responds, beginning with `first`.
 
         The write must have an idempotency key. Setting `stop` interrupts the call immediately.
         """
@@ -240,7 +246,8 @@ class Transport:
         deadline = monotonic() + timeout
         routes = self.routes
         count = len(routes.addresses)
-        first = routes.choose(self._route(request))
+        if first is None:
+            first = routes.choose(self._route(request))
         # A node may forward the write to the unresponsive one, but avoids it afterward. That makes
         # it worth trying the same node twice.
         others = itertools.cycle([node for node in range(count) if node != first] or [first])
@@ -252,7 +259,8 @@ class Transport:
             while not stop.is_set and routes is self.routes:
                 running = [job for job in jobs if not job.is_set]
                 for job in jobs:
-                    if job.is_set and not job.error:
+                    # One copy may get no turn because another one has taken the lock.
+                    if job.is_set and not job.error and not job.value.is_no_turn:
                         return job.value
                 if jobs and not running:
                     return jobs[0].result()
@@ -272,31 +280,6 @@ class Transport:
                 await self.io.wait(stop, *running, timeout=delay)
             raise closed_error()
         finally:
-            done.set()
-
-    async def long_poll(
-        self, request: Request, node: int, timeout: float, stop: Signal
-    ) -> int | None:
-        """Returns the status of a long poll, or None if it got no response or was not sent.
-
-        A poll only saves time, so it is not retried, and its failure does not count against the
-        node.
-        """
-        if len(self._long_polls) >= LONG_POLLS_MAX or stop.is_set:
-            return None
-
-        # A test may have switched to a smaller cluster since the node answered.
-        addresses = self.routes.addresses
-        address = addresses[node % len(addresses)]
-        done = Signal(stop)
-        try:
-            self._long_polls.add(done)
-            # A job lets `stop` interrupt the blocking client too.
-            job = self.io.spawn(self._send(address, request, timeout), done)
-            await self.io.wait(job, stop, timeout=timeout)
-            return job.value.status if job.is_set and not job.error else None
-        finally:
-            self._long_polls.discard(done)
             done.set()
 
     async def request_key(

@@ -9,12 +9,14 @@ import socket
 import ssl
 import threading
 from collections.abc import Iterator
+from contextvars import ContextVar
 from typing import Any
 
 import urllib3
 from urllib3.connection import HTTPConnection, HTTPSConnection
 from urllib3.exceptions import ConnectTimeoutError, HTTPError
 
+from ._errors import closed_error
 from ._io import (
     CONNECTIONS_MAX,
     STREAM_IDLE_TIMEOUT,
@@ -23,6 +25,7 @@ from ._io import (
     Signal,
     T,
     block,
+    listening,
     reset_on_close,
     run_sync,
 )
@@ -31,6 +34,10 @@ from ._responses import Response
 from ._settings import Address
 
 NETWORK_ERRORS = (HTTPError, OSError, http.client.HTTPException)
+
+# The signals that stop this thread's job, and those that interrupt its current request.
+_job_stops: ContextVar[tuple[Signal, ...]] = ContextVar("job_stops", default=())
+_interrupts: ContextVar[tuple[Signal, ...]] = ContextVar("interrupts", default=())
 
 
 class Connection(HTTPConnection):
@@ -43,9 +50,14 @@ class Connection(HTTPConnection):
         super().request(*arguments, **options)
 
     def getresponse(self) -> Any:
-        response = super().getresponse()
+        with listening(_interrupts.get(), self._hang_up):
+            response = super().getresponse()
         self._is_waiting = False
         return response
+
+    def _hang_up(self) -> None:
+        with contextlib.suppress(OSError, AttributeError):  # It may just have been closed.
+            self.sock.shutdown(socket.SHUT_RDWR)
 
     def close(self) -> None:
         if self._is_waiting:
@@ -151,6 +163,8 @@ class BlockingIo:
         path = address.path + request.target
         headers = address.headers | request.headers
         owner = (os.getpid(), address)
+        interrupts = _job_stops.get() if request.wait_until else ()
+        _interrupts.set(interrupts)
 
         try:
             if request.is_stream:
@@ -171,6 +185,8 @@ class BlockingIo:
                 )
                 return Response(response.status, response.headers, _read_body(address, response))
         except NETWORK_ERRORS as error:
+            if any(signal.is_set for signal in interrupts):
+                raise closed_error() from error
             raise address.error(
                 error.__cause__ or error, was_sent=not isinstance(error, ConnectTimeoutError)
             ) from error
@@ -182,6 +198,7 @@ class BlockingIo:
         job: Job[T] = Job()
 
         def run() -> None:
+            _job_stops.set((stop,))
             try:
                 job.value = run_sync(coroutine)
             except BaseException as error:  # noqa: BLE001 (`Job.result` re-raises it.)

@@ -5,6 +5,7 @@ import pathlib
 import re
 import shutil
 import subprocess
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from browser import browsing
@@ -229,4 +230,36 @@ def test_previous_release(tmp_path: pathlib.Path, older: str) -> None:
     node_app(tmp_path, *EXPRESS, clients=clients)
     run(server, "dev", "--rf", "2", "--", "node", "calls.test.mjs")
     python = python_app(tmp_path, "pytest==9.2.0", "django==5.2.20", clients=clients)
-    run(python, "-m", "pytest", "test_calls.py", "test_lifetimes.py", "test_django.py")
+    with_locks = ["test_lifetimes.py"] if older == "clients" else []  # Locks need the current server.
+    run(python, "-m", "pytest", "test_calls.py", "test_django.py", *with_locks)
+
+
+LOCKED_COUNTER = """
+import a3_store
+with a3_store.connect() as store:
+    for _ in range(20):
+        with store.lock("lock", wait=60):
+            entry = store.get("count")
+            store.put("count", str(int(entry.value if entry else 0) + 1))
+"""
+
+
+def test_lock_shared_with_0_13(tmp_path: pathlib.Path) -> None:
+    """Workers that stand in line and workers that do not all get the lock, and never at the same time."""
+    released = Release("0.13.0", tmp_path).clients()
+    pythons = [python_app(tmp_path / "current"), python_app(tmp_path / "released", clients=released)]
+
+    with Cluster() as cluster, ThreadPoolExecutor(4) as pool:
+        environment = {**os.environ, "A3_HOST": ",".join(node.url for node in cluster.nodes)}
+        list(pool.map(lambda python: run(python, "-c", LOCKED_COUNTER, env=environment), 2 * pythons))
+
+        check(cluster.nodes[0].ask("GET", "/kv/count").body == b"80", "no increment is lost")
+
+
+def test_lock_at_nodes_of_0_13(tmp_path: pathlib.Path) -> None:
+    """The error says what to do."""
+    command = [Release("0.13.0", tmp_path).program, "dev", "--", python_app(tmp_path), "-c", LOCKED_COUNTER]
+
+    result = subprocess.run(command, capture_output=True, text=True, check=False, timeout=120)
+
+    check("upgrade the nodes first" in result.stderr, "a lock asks for newer nodes")

@@ -32,6 +32,11 @@ def test_held_writes(tmp_path: pathlib.Path) -> None:
     run_tests(tmp_path, "test_held_writes.py", "test_busy_key.py", "test_distance.py")
 
 
+def test_lock_line(tmp_path: pathlib.Path) -> None:
+    """Workers that retake a lock are served in turn, and a waiter may be interrupted or outwait its TTL."""
+    run_tests(tmp_path, "test_lock_line.py")
+
+
 def test_django_fallback(tmp_path: pathlib.Path) -> None:
     """Django's cache falls back to `quorum` when a linearizable write is slow or fails."""
     run_tests(tmp_path, "test_django_fallback.py")
