@@ -339,10 +339,12 @@ class Lease:
                 response = await self.transport.send_hedged(pending[0], self.released, timeout)
                 version = response.version if response.status < 300 else ""
             request = requests.write("DELETE", self.options.key, {"if_match": version})
-            self.was_lost = (
+            was_gone = (
                 not version
                 or (await self.transport.send_hedged(request, self.released, timeout)).status == 412
             )
+            # A lock that has expired during a slow release was still held for all of the work.
+            self.was_lost = was_gone and (self.expiry.remaining > 0 or not self.version)
 
         if self.is_client_closed:
             await self.io.close()

@@ -14,6 +14,7 @@ from a3_store import Store, StoreError
 from a3_store._aiohttp import AsyncIo
 from a3_store._requests import Request
 from a3_store._responses import Response
+from a3_store._transport import Transport
 from a3_store._urllib3 import BlockingIo
 from a3_store.testing import Cluster
 
@@ -156,6 +157,19 @@ def test_interrupted_waiter_does_not_take_the_lock(healthy: Cluster, store: Stor
 
     other.delete(key)
     assert is_held(other, key, wait=20)
+
+
+def test_lock_that_expires_during_its_release_was_not_lost(store: Store, key: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    send_hedged = Transport.send_hedged
+
+    async def delete_after_expiry(transport: Transport, request: Request, *arguments: Any) -> Response:
+        while request.method == "DELETE" and (await transport.request_key(Request("GET", request.target))).status == 200:
+            await transport.io.wait(timeout=0.05)
+        return await send_hedged(transport, request, *arguments)
+
+    monkeypatch.setattr(Transport, "send_hedged", delete_after_expiry)
+
+    assert is_held(store, key, ttl=2)
 
 
 @contextlib.contextmanager
