@@ -48,4 +48,5 @@ mod traces;
 mod updates;
 mod values;
 mod views;
+mod waiting;
 mod watch;

@@ -7,10 +7,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use a3_node::Node;
-use a3_node::kv::request::{ConditionalPut, Edit, Get, NewContent, Put, ReadPurpose, Write};
+use a3_node::kv::request::{
+    ConditionalPut, Edit, Failure, FailureKind, Get, NewContent, Put, ReadPurpose, Write,
+};
 use a3_ports::{Entropy, Spawn};
 use a3_protocol::peers::patience::{Timeout, patience_for};
-use a3_types::{Key, Level, Ttl, Version};
+use a3_types::{Condition, Key, Level, Place, Ttl, Version};
 use futures_util::FutureExt;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -271,16 +273,37 @@ pub(crate) async fn send_recorded(
         .await
 }
 
+/// Sends a create that waits in line for up to `wait`, and records it in the history.
+pub(crate) async fn send_waiting(
+    world: &World,
+    client: usize,
+    index: usize,
+    request: Request,
+    wait: Duration,
+) -> Response {
+    record_operation(world, client, index, request.clone(), send(world, index, request, Some(wait)))
+        .await
+}
+
 /// Sends a request without recording it, for keys that the checks should not know about.
 pub(crate) async fn send_unrecorded(world: &World, index: usize, request: Request) -> Response {
+    send(world, index, request, None).await
+}
+
+async fn send(world: &World, index: usize, request: Request, wait: Option<Duration>) -> Response {
     let Some((node, process)) = world.machines[index].node() else { return Response::Died };
     let request_timeout = world.request_timeout + sites::allowance(world, &node);
     let patience = patience_for(world.request_timeout);
-    let work = perform(node, request, request_timeout, patience).boxed();
+    let attempt_timeout = Timeout { duration: request_timeout, patience };
+    let work = match wait {
+        Some(wait) => perform_in_turn(node, request, attempt_timeout, wait).boxed(),
+        None => perform(node, request, attempt_timeout, None).boxed(),
+    };
     let (sender, receiver) = oneshot::channel();
     process.spawn(async move { drop(sender.send(work.await)) }.boxed());
 
-    match timeout(request_timeout + patience + RESPONSE_MARGIN, receiver).await {
+    let duration_max = wait.unwrap_or_default() + request_timeout + patience;
+    match timeout(duration_max + RESPONSE_MARGIN, receiver).await {
         Ok(Ok(response)) if process.is_alive() => response,
         Err(_) if !process.was_suspended() => Response::Stuck,
         _ => Response::Died,
@@ -340,13 +363,33 @@ pub(crate) async fn record_operation(
     response
 }
 
+async fn perform_in_turn(
+    node: Arc<Node>,
+    request: Request,
+    timeout: Timeout,
+    wait: Duration,
+) -> Response {
+    let until = Instant::now() + wait;
+    let place = node.place_in_line(None, request.idempotency_id());
+    loop {
+        let response = perform(node.clone(), request.clone(), timeout, Some(place)).await;
+        let Response::Failed(Failure { kind: FailureKind::NoTurn { proposer }, .. }) = response
+        else {
+            return response;
+        };
+        if !node.wait_for_turn(&request.key, place, proposer, until).await {
+            return response;
+        }
+    }
+}
+
 async fn perform(
     node: Arc<Node>,
     request: Request,
-    timeout: Duration,
-    patience: Duration,
+    timeout: Timeout,
+    place: Option<Place>,
 ) -> Response {
-    let deadline = Timeout { duration: timeout, patience }.starting_at(Instant::now());
+    let deadline = timeout.starting_at(Instant::now());
     let Request { key, level, action, conditional } = request.clone();
     let edit = match action {
         Action::Get => {
@@ -373,7 +416,7 @@ async fn perform(
         }
         (Some(Conditional { precondition, .. }), edit) => {
             let idempotency = request.idempotency_id();
-            let condition = precondition.condition();
+            let condition = Condition { place, ..precondition.condition() };
             Write::Conditional(ConditionalPut { key, condition, edit, idempotency, deadline })
         }
     };

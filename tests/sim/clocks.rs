@@ -15,7 +15,7 @@ use futures_util::FutureExt;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::clients::send_recorded;
+use crate::clients::{send_recorded, send_waiting};
 use crate::history::{Action, Conditional, Precondition, Request, Response};
 use crate::runtime::SimRng;
 use crate::world::{Machine, World};
@@ -27,6 +27,8 @@ pub(crate) const SKEW_MAX: Duration = Duration::from_secs(300);
 /// The amounts by which a clock may jump.
 const STEPS_MS: [i64; 4] = [90_000, 90_000, 3_600_000, 10 * 365 * 24 * 3_600_000];
 const TTLS_MS: [u64; 3] = [800, 2_000, 5_000];
+/// How long every other attempt to take a lock waits in line.
+const WAIT: Duration = Duration::from_secs(2);
 /// The longest time between two faults. `checks::locks` can only find a lock that expires late if
 /// the clocks stay correct for at least nine seconds.
 const CALM_MS_MAX: u64 = 14_000;
@@ -268,7 +270,7 @@ async fn full_stop(
     correct(world, clocks, fault);
 }
 
-/// Takes locks, renews them and reads them.
+/// Takes locks, with or without waiting in line, and renews and reads them.
 async fn client(world: Arc<World>, number: usize, deadline: Instant) {
     let random = SimRng::new(world.seed, number as u64);
     let mut count = 0;
@@ -301,8 +303,16 @@ async fn client(world: Arc<World>, number: usize, deadline: Instant) {
         };
 
         let sent_at = Instant::now();
-        let response = send_recorded(&world, number, index, request.clone()).await;
+        let waits = count % 2 == 0 && request.conditional == conditional(Precondition::Absent);
+        let response = if waits {
+            send_waiting(&world, number, index, request.clone(), WAIT).await
+        } else {
+            send_recorded(&world, number, index, request.clone()).await
+        };
         if let Response::Wrote(receipt) = &response {
+            if waits && sent_at.elapsed() > WAIT / 4 {
+                world.history.count("clocks: a lock was acquired after a wait");
+            }
             own_lock = Some((request.key.clone(), receipt.version));
             if receipt.created && receipt.version.rmw > 2 {
                 world.history.count("clocks: a lock was reacquired");

@@ -200,6 +200,7 @@ impl Response {
 
         match (failure.kind, failure.outcome) {
             (FailureKind::ConditionFailed, _) => "condition failed",
+            (FailureKind::NoTurn { .. }, _) => "no turn",
             (FailureKind::Conflict, _) => "conflict",
             (FailureKind::IdempotencyKeyReused, _) => "key reused",
             (FailureKind::ClockSkew { .. }, _) => "clock skew",

@@ -12,6 +12,7 @@ mod outages;
 mod patience;
 mod requests;
 mod sickness;
+mod turns;
 
 use std::fs;
 use std::sync::Arc;
