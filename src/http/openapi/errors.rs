@@ -104,7 +104,8 @@ const CONFLICT: ErrorResponse = error(
     "Conflict",
     "Nothing was written. `conflict`: the request kept losing to concurrent conditional writes, so \
      retry it. `condition-count-exhausted`: the key's version counter is at its maximum, so PUT \
-     the key once without a condition. `overtaken`: a retry with A3-First-Attempt could undo a \
+     the key once without a condition. `no-turn`: the time in `wait` is up, so repeat the request \
+     with its A3-Ticket. `overtaken`: a retry with A3-First-Attempt could undo a \
      conditional write, and the outcome of its earlier attempts is unknown.",
 );
 const UPDATE_REJECTED: ErrorResponse = error(
