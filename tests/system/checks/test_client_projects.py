@@ -227,11 +227,14 @@ def test_previous_release(tmp_path: pathlib.Path, older: str) -> None:
     os.environ["A3_BINARY"] = server
     for language in ("js", "python"):
         shutil.copytree(clients / language / "tests", tmp_path, dirs_exist_ok=True)
+    # The current packages' locks need the current server.
+    js_filter = [] if older == "clients" else ["--test-name-pattern=^(?!<root>|.*(lock|leader|one warning))"]
+    python_locks = ["test_lifetimes.py"] if older == "clients" else []
+
     node_app(tmp_path, *EXPRESS, clients=clients)
-    run(server, "dev", "--rf", "2", "--", "node", "calls.test.mjs")
+    run(server, "dev", "--rf", "2", "--", "node", *js_filter, "calls.test.mjs")
     python = python_app(tmp_path, "pytest==9.2.0", "django==5.2.20", clients=clients)
-    with_locks = ["test_lifetimes.py"] if older == "clients" else []  # Locks need the current server.
-    run(python, "-m", "pytest", "test_calls.py", "test_django.py", *with_locks)
+    run(python, "-m", "pytest", "test_calls.py", "test_django.py", *python_locks)
 
 
 LOCKED_COUNTER = """
