@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use a3_ports::{ReadPart, RecordSummary, Refusal, ReplicaReply, ReplyTo, ValuePool};
+use a3_types::limits::BATCHED_VALUE_BYTES_MAX;
 use a3_types::{Hlc, Identity, Key, NodeNum, Record, Slot, TokenSeed};
 use parking_lot::{Condvar, Mutex};
 use rusqlite::Connection;
@@ -203,9 +204,10 @@ pub(crate) fn reply_to_read(
         return ReplicaReply::Version { seen: Some(seen), floor: floors.get(slot).floor };
     }
 
-    match load_newest(source, slot, key, targets) {
+    match load_newest(source, slot, key, part, targets) {
         Ok(record) => build_read_reply(record, floors, now, slot, part),
         Err(ReadError::NoMemory) => ReplicaReply::Refused(Refusal::Overloaded),
+        Err(ReadError::Omitted { bytes }) => ReplicaReply::Refused(Refusal::TooLarge { bytes }),
         Err(ReadError::Damaged(damage)) => {
             source.metrics.report_damaged_row(slot, key, &damage);
             ReplicaReply::Refused(Refusal::Damaged)
@@ -240,18 +242,20 @@ fn build_read_reply(
     // Read the purge floor after the row, so that it accounts for a tombstone purged in the
     // meantime.
     let floor = floors.get(slot).floor;
-    match part {
-        ReadPart::Record => ReplicaReply::Record { record, floor },
-        ReadPart::Version | ReadPart::Confirmation(_) => ReplicaReply::Version {
-            seen: record.map(|r| RecordSummary::from_record(&r, now)),
-            floor,
-        },
+    if part.includes_value() {
+        return ReplicaReply::Record { record, floor };
     }
+    let seen = record.map(|record| RecordSummary::from_record(&record, now));
+    ReplicaReply::Version { seen, floor }
 }
 
 enum ReadError {
     Damaged(String),
     NoMemory,
+    /// The value is large, and the reader has no use for it.
+    Omitted {
+        bytes: u64,
+    },
 }
 
 impl ReadError {
@@ -270,6 +274,7 @@ fn load_newest(
     source: &ReadSource<'_>,
     slot: Slot,
     key: &Key,
+    part: ReadPart,
     targets: &[NodeNum],
 ) -> Result<Option<Record>, ReadError> {
     let conn = source.conn;
@@ -278,6 +283,9 @@ fn load_newest(
     // Reserve memory for a large value before reading it.
     let found = record::find(conn, slot, key).map_err(sqlite_error)?;
     let _reservation = match found.as_ref().and_then(FoundRow::unread_bytes) {
+        Some(bytes) if part.omits_large() && bytes > BATCHED_VALUE_BYTES_MAX => {
+            return Err(ReadError::Omitted { bytes: bytes as u64 });
+        }
         Some(bytes) => Some(source.value_pool.reserve(bytes).ok_or(ReadError::NoMemory)?),
         None => None,
     };

@@ -73,6 +73,9 @@ pub const MESH_MESSAGE_BYTES_MAX: usize = 1024 * 1024;
 /// Maximum size of a value sent on a peer's main stream, in bytes. Larger values use a separate
 /// stream, so that they do not delay small ones.
 pub const SMALL_VALUE_BYTES_MAX: usize = 64 * 1024;
+/// Largest value that a batch returns if it is asked to omit large ones, in bytes. Above this size,
+/// a separate request is faster than encoding the value as JSON.
+pub const BATCHED_VALUE_BYTES_MAX: usize = 256 * 1024;
 /// A value of at least this size is *huge*, and nodes avoid copying it in memory.
 pub const HUGE_VALUE_BYTES_MIN: usize = 1024 * 1024 + 1;
 /// Longest gossip packet, in bytes.

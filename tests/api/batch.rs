@@ -197,6 +197,24 @@ async fn batch_limits_the_bytes_that_it_reads() {
 }
 
 #[tokio::test]
+async fn batch_omits_large_values_on_request() {
+    let cluster = Cluster::of_three().await;
+    for (key, bytes) in [("small", 1), ("fitting", 256 * 1024), ("large", 256 * 1024 + 1)] {
+        cluster.at(1).put(&format!("/kv/{key}"), "v".repeat(bytes)).await.receipt(201, "stored");
+    }
+    let gets = ["small", "large", "fitting", "absent"].map(|key| json!({"op": "get", "key": key}));
+
+    for level in ["quorum", "linearizable"] {
+        let path = format!("/batch?omit_large&consistency={level}");
+        let response = cluster.at(1).post(&path, json!({"ops": gets}).to_string()).await.json();
+
+        assert_eq!(statuses(&response), [200, 413, 200, 404]);
+        assert_eq!(response["results"][1]["problem"]["code"], "value-omitted");
+    }
+    assert_eq!(statuses(&batch(&cluster, 1, json!(gets)).await), [200, 200, 200, 404]);
+}
+
+#[tokio::test]
 async fn every_operation_has_an_outcome_after_a_timeout() {
     let mut cluster = Cluster::of_three().await;
     cluster.stop(2).await;

@@ -57,9 +57,7 @@ impl Replica {
             ReplicaRequest::Read { part: ReadPart::Record, .. } => {
                 ReplicaReply::Record { record: self.row.clone(), floor }
             }
-            ReplicaRequest::Read {
-                part: ReadPart::Version | ReadPart::Confirmation(_), ..
-            } => ReplicaReply::Version { seen: self.seen(), floor },
+            ReplicaRequest::Read { .. } => ReplicaReply::Version { seen: self.seen(), floor },
             ReplicaRequest::Write { record, .. } => match (self.write_rule(record), self.seen()) {
                 (WriteRule::Superseded, Some(by)) => ReplicaReply::Superseded { by },
                 (_, replaced) => {

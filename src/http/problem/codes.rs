@@ -175,6 +175,9 @@ codes! {
     BatchFull = "batch-answer-full", PAYLOAD_TOO_LARGE, true, "Batch response size limit reached",
         "Earlier reads in this batch have already returned 16 MiB of values, or the node is out of \
          memory for responses. Retry this read on its own or in another batch.";
+    ValueOmitted = "value-omitted", PAYLOAD_TOO_LARGE, false, "The batch has omitted the value",
+        "The batch has `omit_large`, and this value is cheaper to read on its own, or the node is \
+         out of memory for responses. Read the key with GET.";
     KeyTooLong = "key-too-long", URI_TOO_LONG, false, "The key is too long",
         "A key can be at most 1024 bytes long after percent-decoding.";
     UriTooLong = "uri-too-long", URI_TOO_LONG, false, "The URL is too long",

@@ -73,6 +73,7 @@ pub(in crate::http) fn failure_problem(
         FailureKind::IdempotencyKeyReused => return rejection_problem(Code::KeyReused, &failure),
         FailureKind::VersionsExhausted => return rejection_problem(Code::Exhausted, &failure),
         FailureKind::NoTurn { .. } => return rejection_problem(Code::NoTurn, &failure),
+        FailureKind::ValueOmitted => return Problem::from_code(Code::ValueOmitted),
         FailureKind::Overtaken => return rejection_problem(Code::Overtaken, &failure),
     };
 

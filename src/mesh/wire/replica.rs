@@ -24,10 +24,11 @@ pub(in crate::mesh) fn write_request(id: u64, call: ReplicaCall) -> proto::Reque
     let mut results_of = Vec::new();
     let (key, request) = match call.request {
         ReplicaRequest::Read { key, part, hints } => {
-            let version_only = part != ReadPart::Record;
+            let version_only = !part.includes_value();
+            let omits_large = part.omits_large();
             let known_checksum =
                 if let ReadPart::Confirmation(checksum) = part { Some(checksum) } else { None };
-            (key, Request::Read(proto::Read { version_only, hints, known_checksum }))
+            (key, Request::Read(proto::Read { version_only, hints, known_checksum, omits_large }))
         }
         ReplicaRequest::Write { key, record } => {
             (key, Request::Write(proto::Write { record: record.into_wire() }))
@@ -69,9 +70,10 @@ pub(in crate::mesh) fn read_request(request: proto::Request) -> Result<ReplicaCa
 
     let key = read("key", request.key)?;
     let inner = match request.request.ok_or("unknown request type")? {
-        Request::Read(proto::Read { version_only, hints, known_checksum }) => {
+        Request::Read(proto::Read { version_only, hints, known_checksum, omits_large }) => {
             let version = known_checksum.map_or(ReadPart::Version, ReadPart::Confirmation);
             let part = if version_only { version } else { ReadPart::Record };
+            let part = if omits_large { part.unless_large() } else { part };
             ReplicaRequest::Read { key, part, hints }
         }
         Request::Write(write) => {

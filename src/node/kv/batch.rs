@@ -13,12 +13,14 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use a3_types::limits::SMALL_VALUE_BYTES_MAX;
+use a3_types::limits::{BATCHED_VALUE_BYTES_MAX, SMALL_VALUE_BYTES_MAX};
 use a3_types::{Key, Level, Slot};
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::Instant;
 
-use super::request::{ConditionalPut, Failure, Get, ReadResult, Receipt, Write};
+use super::request::{
+    ConditionalPut, Failure, FailureKind, Get, ReadPurpose, ReadResult, Receipt, Write,
+};
 use super::window::{NARROW_WINDOW_KEYS, Weight};
 use crate::Node;
 
@@ -198,15 +200,38 @@ impl Node {
         match operation {
             BatchOperation::Get(_) if read_budget.is_spent() => Err(BatchError::ResponseFull),
             BatchOperation::Get(get) => {
-                let deadline = get.deadline.at;
-                let found = self.get(get, || deadline).await.map_err(BatchError::Failed)?;
-                let fits = read_budget.admit(found.value()) && reserve_memory(found.value());
-                if fits { Ok(BatchResult::Found(found)) } else { Err(BatchError::ResponseFull) }
+                self.read_in_batch(get, read_budget, reserve_memory).await.map(BatchResult::Found)
             }
             BatchOperation::Write(write) => {
                 self.write(write).await.map(BatchResult::Wrote).map_err(BatchError::Failed)
             }
         }
+    }
+
+    async fn read_in_batch(
+        &self,
+        get: Get,
+        read_budget: &ReadBudget,
+        reserve_memory: &impl Fn(&[u8]) -> bool,
+    ) -> Result<ReadResult, BatchError> {
+        let Get { level, deadline, purpose, .. } = get;
+        let may_omit = purpose == ReadPurpose::ValueUnlessLarge;
+        let omitted = || BatchError::Failed(Failure::unsent(FailureKind::ValueOmitted, level));
+
+        let found = self.get(get, || deadline.at).await.map_err(BatchError::Failed)?;
+
+        // A large value still arrives if it is a hint, or if its replica runs an older release.
+        if may_omit && found.value().len() > BATCHED_VALUE_BYTES_MAX {
+            return Err(omitted());
+        }
+        if !read_budget.admit(found.value()) {
+            return Err(BatchError::ResponseFull);
+        }
+        if !reserve_memory(found.value()) {
+            // Another batch may fare no better, whereas a separate read waits for memory.
+            return Err(if may_omit { omitted() } else { BatchError::ResponseFull });
+        }
+        Ok(found)
     }
 }
 
@@ -214,6 +239,7 @@ fn result_weight(result: &Result<BatchResult, BatchError>) -> Weight {
     match result {
         Ok(BatchResult::Found(found)) => Weight::of_value(found.value().len()),
         Ok(BatchResult::Wrote(_)) => Weight::Light,
+        Err(BatchError::Failed(Failure { kind: FailureKind::ValueOmitted, .. })) => Weight::Light,
         Err(_) => Weight::Heavy,
     }
 }

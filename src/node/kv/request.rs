@@ -32,6 +32,9 @@ pub enum ReadPurpose {
     CompareCopies,
     /// The client wants a byte range of the value, and will probably request more ranges soon.
     Range,
+    /// The client reads a large value separately, so the read may end with
+    /// [`FailureKind::ValueOmitted`] as soon as any replica has one.
+    ValueUnlessLarge,
 }
 
 #[derive(Clone, Debug)]
@@ -180,6 +183,9 @@ pub enum FailureKind {
          key once without a condition"
     )]
     VersionsExhausted,
+    /// See [`ReadPurpose::ValueUnlessLarge`]. This says nothing about the key's current state.
+    #[error("the batch has omitted this value; read it with GET")]
+    ValueOmitted,
 }
 
 impl FailureKind {
@@ -192,6 +198,7 @@ impl FailureKind {
                 | FailureKind::Unfit { .. }
                 | FailureKind::IdempotencyKeyReused
                 | FailureKind::Overtaken
+                | FailureKind::ValueOmitted
         )
     }
 }

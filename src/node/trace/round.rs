@@ -134,12 +134,12 @@ impl RoundRecorder {
 fn describe_request(request: &ReplicaRequest, is_follow_up: bool) -> (String, String) {
     let (label, detail) = match request {
         ReplicaRequest::Read { hints: true, .. } => ("get hints", "it is a fallback"),
-        ReplicaRequest::Read { part: ReadPart::Version, .. } if is_follow_up => {
+        ReplicaRequest::Read { part: ReadPart::Version | ReadPart::VersionUnlessLarge, .. }
+            if is_follow_up =>
+        {
             ("get version", "again, because a hint may have moved there")
         }
-        ReplicaRequest::Read { part: ReadPart::Version | ReadPart::Confirmation(_), .. } => {
-            ("get version", "")
-        }
+        ReplicaRequest::Read { part, .. } if !part.includes_value() => ("get version", ""),
         ReplicaRequest::Read { .. } if is_follow_up => ("get value", "its version is the newest"),
         ReplicaRequest::Read { .. } => ("get value", ""),
         ReplicaRequest::Write { record, .. } if record.is_tombstone() => ("tombstone", ""),

@@ -202,13 +202,11 @@ impl Rows for MapRows {
         let newest = copies.max_by_key(|record| record.copy_order());
         let floor = self.slot_floor(slot).floor;
 
-        match part {
-            ReadPart::Record => ReplicaReply::Record { record: newest.cloned(), floor },
-            ReadPart::Version | ReadPart::Confirmation(_) => ReplicaReply::Version {
-                seen: newest.map(|r| RecordSummary::from_record(r, self.now)),
-                floor,
-            },
+        if part.includes_value() {
+            return ReplicaReply::Record { record: newest.cloned(), floor };
         }
+        let seen = newest.map(|record| RecordSummary::from_record(record, self.now));
+        ReplicaReply::Version { seen, floor }
     }
 
     fn hints(&self, target: NodeNum, after: Option<&(Slot, Key)>, limit: usize) -> Vec<Hint> {

@@ -1,7 +1,7 @@
 //! Work on large values is split into transactions by the bytes that it touches, and repair
 //! loads them within the memory for reads.
 
-use a3_ports::{CommitObserver, DiskChange, HashTreeStore, HintStore, TransferStore};
+use a3_ports::{CommitObserver, DiskChange, HashTreeStore, HintStore, Refusal, TransferStore};
 use a3_types::memory::MemoryPlan;
 use a3_types::{Floor, LeafSet, Slot, SlotSet, Token};
 use parking_lot::Mutex;
@@ -31,6 +31,19 @@ impl CommitObserver for Transactions {
 fn large_value() -> Content {
     let bytes = vec![7; VALUE_BYTES].into();
     Content::Value { bytes, content_type: None, expires_at_ms: Some(EXPIRES_AT_MS) }
+}
+
+#[test]
+fn large_value_is_not_read_for_a_reader_that_omits_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open_with(options(dir.path()));
+    let key = key("photo");
+    call(&*store, put(&key, large_value()));
+
+    for part in [ReadPart::RecordUnlessLarge, ReadPart::VersionUnlessLarge] {
+        let reply = call(&*store, ReplicaRequest::Read { key: key.clone(), part, hints: false });
+        assert_eq!(reply, ReplicaReply::Refused(Refusal::TooLarge { bytes: VALUE_BYTES as u64 }));
+    }
 }
 
 /// Stores large values, and checks that `remove` frees them all, at most `bytes_max` at a time.

@@ -179,8 +179,10 @@ fn classify_call(call: &ReplicaCall, is_local: bool) -> Option<(MessageKind, Sub
             (MessageKind::Accept, SubjectId::Accept(accepted.ballot))
         }
     };
-    let is_version_only =
-        matches!(call.request, ReplicaRequest::Read { part: ReadPart::Version, .. });
+    let is_version_only = matches!(
+        call.request,
+        ReplicaRequest::Read { part: ReadPart::Version | ReadPart::VersionUnlessLarge, .. }
+    );
     Some((kind, Subject { id, proposed, is_version_only }))
 }
 

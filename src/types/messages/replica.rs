@@ -20,6 +20,30 @@ pub enum ReadPart {
     /// Like `Version`, but the sender already holds the record with this checksum. If the replica
     /// stores the same record, it need not read and verify the value.
     Confirmation(u64),
+    /// Like `Record`, but the replica may answer [`Refusal::TooLarge`] rather than read a value of
+    /// more than [`BATCHED_VALUE_BYTES_MAX`](crate::limits::BATCHED_VALUE_BYTES_MAX).
+    RecordUnlessLarge,
+    /// The same for `Version`, which reads the value in order to verify it.
+    VersionUnlessLarge,
+}
+
+impl ReadPart {
+    /// Returns the same part for a reader that has no use for a large value.
+    pub fn unless_large(self) -> Self {
+        match self {
+            Self::Record => Self::RecordUnlessLarge,
+            Self::Version => Self::VersionUnlessLarge,
+            other => other,
+        }
+    }
+
+    pub fn omits_large(self) -> bool {
+        matches!(self, Self::RecordUnlessLarge | Self::VersionUnlessLarge)
+    }
+
+    pub fn includes_value(self) -> bool {
+        matches!(self, Self::Record | Self::RecordUnlessLarge)
+    }
 }
 
 /// A coordinator's request to one replica about one key. Requests travel in batches.

@@ -32,7 +32,7 @@ use crate::http::problem::{Code, Problem};
 use crate::http::request::deadline::{client_deadline, first_attempt_ms};
 use crate::http::request::digest::check_digests;
 use crate::http::request::json::JsonFields;
-use crate::http::request::parameter::{LEVEL, TIMEOUT};
+use crate::http::request::parameter::{FLAG, LEVEL, TIMEOUT};
 use crate::http::request::query::parameters;
 use crate::http::request::sender::TokenHolder;
 use crate::http::request::shares::Requester;
@@ -58,6 +58,9 @@ parameters! {
         consistency: Level = LEVEL,
             "The consistency level for operations that do not specify their own. The default is \
              `quorum`.";
+        omit_large: bool = FLAG,
+            "Omits the values that are cheaper to read with a GET of their own. Their results have \
+             the status 413 and the code `value-omitted`.";
         timeout: Duration = TIMEOUT,
             "The timeout for the whole batch, from 50ms to 60s. The default is ten times the \
              node's REQUEST_TIMEOUT. An operation that has not started by then fails with 504 and \
@@ -108,6 +111,7 @@ async fn batch(State(api): Api, request: Request) -> Result<Response, Problem> {
     let defaults = OperationDefaults {
         level: params.consistency,
         deadline,
+        omits_large: params.omit_large.unwrap_or(false),
         first_attempt_ms: first_attempt_ms(&parts.headers)?,
         body_budget: &api.body_budget,
         ttls: &api.default_ttls,

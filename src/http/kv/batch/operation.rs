@@ -29,6 +29,7 @@ use crate::http::request::parameter::{
 pub(super) struct OperationDefaults<'a> {
     pub(super) level: Option<Level>,
     pub(super) deadline: Deadline,
+    pub(super) omits_large: bool,
     /// Set if the batch is a retry.
     pub(super) first_attempt_ms: Option<u64>,
     /// Provides the size limits for values.
@@ -94,8 +95,9 @@ fn get(
     let key = fields.finish(key)??;
     let conditions = ReadConditions::from_headers(&headers)?;
 
-    let get =
-        Get { key: key.clone(), level, deadline: defaults.deadline, purpose: ReadPurpose::Value };
+    let purpose =
+        if defaults.omits_large { ReadPurpose::ValueUnlessLarge } else { ReadPurpose::Value };
+    let get = Get { key: key.clone(), level, deadline: defaults.deadline, purpose };
     Ok(ParsedOperation {
         key,
         verb: Verb::Get(Box::new(conditions)),
@@ -379,6 +381,7 @@ mod tests {
             &OperationDefaults {
                 level,
                 deadline: tokio::time::Instant::now().into(),
+                omits_large: false,
                 first_attempt_ms: None,
                 body_budget: &bodies,
                 ttls: &PrefixRules::default(),

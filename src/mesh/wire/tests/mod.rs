@@ -119,10 +119,16 @@ pub(in crate::mesh) fn trace() -> impl Strategy<Value = Option<Arc<Trace>>> {
 }
 
 pub(in crate::mesh) fn call() -> impl Strategy<Value = ReplicaCall> {
+    let part = proptest::sample::select(vec![
+        ReadPart::Record,
+        ReadPart::Version,
+        ReadPart::RecordUnlessLarge,
+        ReadPart::VersionUnlessLarge,
+    ]);
     let request = prop_oneof![
-        (key(), any::<bool>(), any::<bool>()).prop_map(|(key, all, hints)| ReplicaRequest::Read {
+        (key(), part, any::<bool>()).prop_map(|(key, part, hints)| ReplicaRequest::Read {
             key,
-            part: if all { ReadPart::Record } else { ReadPart::Version },
+            part,
             hints
         }),
         (key(), record()).prop_map(|(key, record)| ReplicaRequest::Write { key, record }),

@@ -14,7 +14,7 @@
 
 use std::sync::Arc;
 
-use a3_ports::{CallKind, ReplicaReply, ReplicaRequest};
+use a3_ports::{CallKind, Refusal, ReplicaReply, ReplicaRequest};
 use a3_protocol::quorum::{QuorumState, ReadMachine, ReadToSend, WriteMachine};
 use a3_protocol::topology::ring::Ring;
 use a3_types::{Epoch, Key, Level, Topology};
@@ -34,6 +34,7 @@ struct ActiveRead {
     epoch: Epoch,
     deadline: Deadline,
     inbox: Arc<ReplyInbox>,
+    omits_large: bool,
 }
 
 /// Why the driver stopped waiting for a read's replies.
@@ -42,6 +43,8 @@ enum ReadOutcome {
     TimedOut,
     /// A replica replied with a newer topology.
     NewerTopology(Arc<Topology>),
+    /// A replica has a large value, for which the client has no use.
+    ValueOmitted,
 }
 
 impl Coordinator {
@@ -62,7 +65,8 @@ impl Coordinator {
         result: &Result<ReadResult, Failure>,
     ) {
         let elapsed = started_at.elapsed();
-        self.metrics.record_operation(ClientOperation::Get, level, elapsed, result.is_err());
+        let has_failed = result.as_ref().is_err_and(|failure| !failure.kind.is_normal_result());
+        self.metrics.record_operation(ClientOperation::Get, level, elapsed, has_failed);
     }
 
     /// Like [`Self::get`], but accepts any level. If a linearizable read finds that the value
@@ -101,6 +105,9 @@ impl Coordinator {
                     return Err(read_failure(&read, FailureKind::Unavailable));
                 }
                 ReadOutcome::TimedOut => return Err(read_failure(&read, FailureKind::TimedOut)),
+                ReadOutcome::ValueOmitted => {
+                    return Err(Failure::unsent(FailureKind::ValueOmitted, get.level));
+                }
             }
         }
     }
@@ -111,7 +118,7 @@ impl Coordinator {
         let wants_copies = get.purpose == ReadPurpose::CompareCopies;
         let cached = match get.purpose {
             ReadPurpose::Range => self.recent_values.get(&get.key),
-            ReadPurpose::Value | ReadPurpose::CompareCopies => None,
+            ReadPurpose::Value | ReadPurpose::ValueUnlessLarge | ReadPurpose::CompareCopies => None,
         };
 
         ActiveRead {
@@ -121,6 +128,7 @@ impl Coordinator {
             epoch: ring.epoch(),
             deadline: get.deadline,
             inbox: ReplyInbox::for_current_request(),
+            omits_large: get.purpose == ReadPurpose::ValueUnlessLarge,
         }
     }
 
@@ -152,6 +160,11 @@ impl Coordinator {
             let requests = match in_flight.next_event(&read.inbox, read.deadline, health).await {
                 RequestEvent::Reply(_, Ok(ReplicaReply::WrongEpoch { topology })) => {
                     return ReadOutcome::NewerTopology(topology);
+                }
+                RequestEvent::Reply(_, Ok(ReplicaReply::Refused(Refusal::TooLarge { .. })))
+                    if read.omits_large =>
+                {
+                    return ReadOutcome::ValueOmitted;
                 }
                 RequestEvent::Reply(tag, reply) => {
                     let requests = match tag {
@@ -200,6 +213,7 @@ impl Coordinator {
             }
             in_flight.on_sent(to, now, timeout);
 
+            let part = if read.omits_large { part.unless_large() } else { part };
             let request = ReplicaRequest::Read { key: read.key.clone(), part, hints };
             let reply_to = read.inbox.reply_to_request(tag.pack(), to, &request);
             self.send(CallKind::Client, to, read.epoch, read.deadline, request, reply_to);
