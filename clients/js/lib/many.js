@@ -1,11 +1,10 @@
 // Requests for many keys: batches and listings.
 "use strict";
 
-const { IncompleteResponse, StoreError, withOutcome } = require("./errors.js");
+const { IncompleteResponse, StoreError, setMessage, withOutcome } = require("./errors.js");
 const { keyField, keyOf } = require("./keys.js");
 const rest = require("./rest.js");
 const { now } = require("./time.js");
-const { folderOf } = require("./value-sizes.js");
 
 /** @import { Consistency, Entry } from "./shapes.js" */
 /** @import { SendOptions, Transport } from "./transport.js" */
@@ -25,18 +24,20 @@ const LENGTH_MAX = 2 * 2 ** 20;
 // After a slow download, little time is left and TCP starts over on a new connection. So the page
 // size drops sharply, and then doubles with each page, like TCP's own window.
 const PAGE_SHRINK_FACTOR = 128;
-// If fewer values than this fill a batch's response, they are too large to gain from batching.
-const VALUES_PER_BATCH_MIN = 32;
 
 /** @param {any} result */
 const didNotFit = (result) => result.problem?.code === "batch-answer-full";
+
+/** @param {any} result */
+const isOmitted = (result) => result.problem?.code === "value-omitted";
 
 /** @param {any} result */
 const isDone = (result) =>
   !result.problem ||
   result.problem.code === "no-such-key" ||
   result.status === 412 ||
-  didNotFit(result);
+  didNotFit(result) ||
+  isOmitted(result);
 
 /** @param {any} result */
 const errorOf = ({ status, problem }) => rest.errorOfProblem(status, problem);
@@ -46,7 +47,7 @@ const errorOf = ({ status, problem }) => rest.errorOfProblem(status, problem);
  * an operation succeeds.
  * @param {Transport} transport
  * @param {{op: string, key: string}[]} operations
- * @param {SendOptions & {nodeTimeout?: number}} [sendOptions]
+ * @param {SendOptions & {nodeTimeout?: number, omitsLarge?: boolean}} [sendOptions]
  * @param {Listener} [listener] With a listener, an operation's permanent error does not stop the
  *   others.
  * @returns {Promise<any[]>}
@@ -64,7 +65,10 @@ async function batch(transport, operations, sendOptions, listener) {
     sendOptions?.nodeTimeout ?? (attemptTimeout * 2) / 3,
     NODE_TIMEOUT_MAX,
   );
-  const path = rest.target("/batch", { timeout: rest.duration(Math.max(nodeTimeout, 0.05)) });
+  const path = rest.target("/batch", {
+    timeout: rest.duration(Math.max(nodeTimeout, 0.05)),
+    omit_large: sendOptions?.omitsLarge ? "true" : undefined,
+  });
 
   /** @type {any[]} */
   const results = [];
@@ -173,116 +177,95 @@ async function batch(transport, operations, sendOptions, listener) {
   return results;
 }
 
-/** @param {any} record The record in a batch's result, if there is one. */
-const valueBytes = (record) => record?.value?.length ?? (record?.value_base64?.length ?? 0) * 0.75;
-
-/** Estimates how many values fit into a response. Replicas also send those that do not fit. */
-class ReadBatchSize {
-  keys = Infinity;
-  /** The bytes of values that filled a response. */
-  #capacity = Infinity;
-  #sampledValues = 0;
-  #sampledBytes = 0;
-
-  /** @param {any[]} records The records that fitted into a full response. */
-  shrinkTo(records) {
-    this.keys = records.length;
-    this.#capacity = records.reduce((sum, record) => sum + valueBytes(record), 0);
-    this.#sampledValues = this.#sampledBytes = 0;
-  }
-
-  /**
-   * Grows again if the values have become smaller, by one key per value, as they may grow back.
-   * @param {number} bytes The size of a value that was read.
-   */
-  sample(bytes) {
-    this.#capacity ||= bytes; // Not even one value fitted.
-    this.#sampledValues++;
-    this.#sampledBytes += bytes;
-    if (this.#sampledValues < VALUES_PER_BATCH_MIN) return;
-
-    const averageBytes = Math.max(this.#sampledBytes / this.#sampledValues, 1);
-    const fitting = Math.floor(this.#capacity / averageBytes);
-    if (fitting > this.keys) this.keys = Math.min(fitting, this.keys + this.#sampledValues);
-    this.#sampledValues = this.#sampledBytes = 0;
-  }
-}
-
 /**
- * Yields the state of each key, in order. Large values, and those that do not fit into the first
- * response, are read in requests of their own when the caller is ready for them.
+ * Yields the state of each key, in order. The values that a node omits from a batch are read in
+ * requests of their own when the caller is ready for them.
  * @param {Transport} transport
  * @param {string[]} keys
  * @param {Consistency | undefined} consistency
  * @param {SendOptions} [sendOptions]
- * @param {number} concurrencyMax How many of those requests may run at once.
+ * @param {number} concurrency How many of those requests may run at once.
  * @returns {AsyncGenerator<rest.ReadResult>}
  */
-async function* readMany(transport, keys, consistency, sendOptions, concurrencyMax = 1) {
+async function* readMany(transport, keys, consistency, sendOptions, concurrency = 1) {
   /** The states that have not been yielded yet, by index. @type {Map<number, rest.ReadResult>} */
   const states = new Map();
-  const batchSize = new ReadBatchSize();
-  const { valueSizes } = transport;
-  const folder = folderOf(keys);
-  let concurrency = 1;
+  /** The indexes of the omitted values that have not been read yet. @type {Set<number>} */
+  const omitted = new Set();
 
-  /**
-   * @param {number} start
-   * @param {number} countMax
-   */
-  function unreadFrom(start, countMax) {
-    const indexes = [];
-    for (let index = start; index < keys.length && indexes.length < countMax; index++) {
-      if (!states.has(index)) indexes.push(index);
-    }
-    return indexes;
-  }
+  /** @param {number} index */
+  const needsBatch = (index) => !states.has(index) && !omitted.has(index);
 
-  /** @param {number[]} indexes */
-  async function readBatch(indexes) {
+  /** @param {number} start */
+  async function readBatch(start) {
+    const window = keys.slice(start, start + KEYS_MAX).map((_, offset) => start + offset);
+    const indexes = window.filter(needsBatch);
     const operations = indexes.map((index) => ({ op: "get", key: keys[index], consistency }));
-    const replies = await batch(transport, operations, sendOptions);
+    const options = { ...sendOptions, omitsLarge: true };
+    const replies = await batch(transport, operations, options).catch(explainOldNode);
 
-    let count = 0;
-    let bytes = 0;
     for (const [position, reply] of replies.entries()) {
-      if (didNotFit(reply)) continue;
-      states.set(indexes[position], stateOf(operations[position].key, reply));
-      count++;
-      bytes += valueBytes(reply.record);
+      const index = indexes[position];
+      if (isOmitted(reply)) omitted.add(index);
+      else if (!didNotFit(reply)) states.set(index, stateOf(keys[index], reply));
     }
-    if (count) valueSizes.setAverage(folder, bytes / count);
-
-    if (replies.some(didNotFit)) batchSize.shrinkTo(replies.flatMap(({ record }) => record ?? []));
-    else for (const { record } of replies) batchSize.sample(valueBytes(record));
   }
 
-  /** @param {number[]} indexes */
-  async function readSeparately(indexes) {
-    const startedAt = now();
-    const reads = indexes.map((index) => readOne(transport, keys[index], consistency, sendOptions));
-    for (const [position, state] of (await Promise.all(reads)).entries()) {
-      const bytes = state.entry?.value.length ?? 0;
-      states.set(indexes[position], state);
-      batchSize.sample(bytes);
-      valueSizes.addSample(folder, bytes);
-    }
+  /** @param {number} first */
+  async function readSeparately(first) {
+    const indexes = [...new Set([first, ...omitted])].slice(0, concurrency);
+    const group = indexes.map((index) => keys[index]);
+    const found = await readConcurrently(transport, group, consistency, sendOptions);
 
-    // The requests share the link, and each must finish within one attempt.
-    const isFast = now() - startedAt < transport.attemptTimeout / 4;
-    concurrency = isFast ? Math.min(2 * concurrency, concurrencyMax) : Math.ceil(concurrency / 2);
+    for (const [position, index] of indexes.entries()) {
+      states.set(index, found[position]);
+      omitted.delete(index);
+    }
   }
 
   for (const index of keys.keys()) {
-    // Without concurrency, separate requests would cost a round trip for each value.
-    const areLarge = concurrencyMax > 1 && valueSizes.areLarge(folder);
-    if (!states.has(index) && !areLarge && batchSize.keys >= VALUES_PER_BATCH_MIN)
-      await readBatch(unreadFrom(index, batchSize.keys));
-    if (!states.has(index)) await readSeparately(unreadFrom(index, concurrency));
+    if (needsBatch(index)) await readBatch(index);
+    if (!states.has(index)) await readSeparately(index);
 
     yield /** @type {rest.ReadResult} */ (states.get(index));
     states.delete(index);
   }
+}
+
+/**
+ * @param {StoreError} error The error of a batch that omits large values.
+ * @returns {never}
+ */
+function explainOldNode(error) {
+  if (error.code === "bad-parameters" && error.message.includes("omit_large")) {
+    const advice = "This package needs a3.store 0.14.0: upgrade the nodes first";
+    setMessage(error, `${error.message}. ${advice}`);
+  }
+  throw error;
+}
+
+/**
+ * The reads share the link, so one that fails among the others is repeated on its own.
+ * @param {Transport} transport
+ * @param {string[]} keys
+ * @param {Consistency | undefined} consistency
+ * @param {SendOptions} [sendOptions]
+ */
+async function readConcurrently(transport, keys, consistency, sendOptions) {
+  /** @type {SendOptions["onRetry"]} */
+  const giveUp = (_elapsed, error) => {
+    throw error;
+  };
+  const options = keys.length > 1 ? { ...sendOptions, onRetry: giveUp } : sendOptions;
+  const reads = keys.map((key) => readOne(transport, key, consistency, options));
+
+  const states = [];
+  for (const [index, outcome] of (await Promise.allSettled(reads)).entries()) {
+    if (outcome.status === "fulfilled") states.push(outcome.value);
+    else if (keys.length === 1 || outcome.reason.code === "closed") throw outcome.reason;
+    else states.push(await readOne(transport, keys[index], consistency, sendOptions));
+  }
+  return states;
 }
 
 /**

@@ -9,7 +9,6 @@ const rest = require("./rest.js");
 const { Attempts, attemptTimeoutOf } = require("./retries.js");
 const { Semaphore } = require("./semaphore.js");
 const { startTimer, clearTimeout, now, onAbort, backoff, sleep } = require("./time.js");
-const { ValueSizes } = require("./value-sizes.js");
 
 /** @import { Attempt } from "./link.js" */
 /** @import { Follower, Redirect } from "./redirects.js" */
@@ -45,7 +44,6 @@ const PERMITS_MAX = 64;
 const LARGE_BODY_BYTES = 16 * 1024;
 
 class Transport {
-  valueSizes = new ValueSizes();
   #ownLink;
   /** @type {{follower: Follower, token?: string} | undefined} */
   #testFollower;

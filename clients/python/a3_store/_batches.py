@@ -34,7 +34,8 @@ async def run(
 ) -> dict[str, Json]:
     """Returns the result for each key.
 
-    Failed operations are retried. The timeout restarts whenever an operation succeeds.
+    Failed operations are retried, and so are reads for which a response had no room. The timeout
+    restarts whenever an operation succeeds. The result of a read may have its value omitted.
     """
     is_write = any(op["op"] != "get" for op in operations.values())
     if is_write and level == "linearizable":
@@ -42,9 +43,10 @@ async def run(
 
     # Give the node 70% of the attempt timeout, so that partial results arrive before we give up.
     node_timeout_ms = min(max(round(transport.settings.attempt_timeout * 700), 50), 60_000)
+    omit_large = None if is_write else "true"
     request = Request(
         "POST",
-        target("/batch", consistency=level, timeout=f"{node_timeout_ms}ms"),
+        target("/batch", consistency=level, timeout=f"{node_timeout_ms}ms", omit_large=omit_large),
         None,
         {"Content-Type": "application/json"},
         is_write,
@@ -112,7 +114,7 @@ def _take_until_full(operations: Iterable[Json]) -> Iterator[Json]:
 
 
 def _decode_result(result: Json) -> Json | StoreError:
-    if result["status"] in (200, 201, 404) or result["problem"]["code"] == "batch-answer-full":
+    if result["status"] in (200, 201, 404) or result["problem"]["code"] == "value-omitted":
         return result
     return error_of(result["status"], result["problem"])
 

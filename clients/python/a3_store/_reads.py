@@ -1,10 +1,9 @@
 """Single-key reads, batch reads and listings, shared by calls and watches."""
 
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 
 from . import _batches
-from ._clock import monotonic
 from ._errors import IncompleteResponse, StoreError
 from ._io import Signal
 from ._requests import (
@@ -20,7 +19,6 @@ from ._requests import (
 )
 from ._responses import Entry, Json, ReadResult, entry_of, key_of
 from ._transport import Transport
-from ._value_sizes import folder_of
 
 # How many large values a call reads at once.
 READS_MAX = 8
@@ -36,9 +34,10 @@ async def read(
     level: Consistency | None,
     on_trace: Callback = None,
     stop: Signal | None = None,
+    timeout: float | None = None,
 ) -> ReadResult:
     request = Request("GET", target(key_path(key), consistency=level))
-    response = await transport.request_key(request, on_trace, stop)
+    response = await transport.request_key(request, on_trace, stop, timeout=timeout)
     version = response.version
     if response.status == 404:
         return None, version
@@ -50,69 +49,54 @@ async def read(
 async def read_many(
     transport: Transport, keys: Iterable[str], level: Consistency | None, stop: Signal | None = None
 ) -> dict[str, ReadResult]:
-    """Reads small values in batches, and large ones in concurrent requests of their own."""
+    """Reads the keys in batches, and the values that a node omits in requests of their own."""
     operations = {key: _batches.operation("get", key) for key in keys}
-    folder = folder_of(list(operations))
-    sizes = transport.value_sizes
-    found: dict[str, ReadResult] = {}
+    try:
+        results = await _batches.run(transport, operations, level, stop)
+    except StoreError as error:
+        if error.code == "bad-parameters" and "omit_large" in str(error):
+            error.args = (f"{error}. This package needs a3.store 0.14.0: upgrade the nodes first",)
+        raise
 
-    async def read_separately(keys: list[str], should_continue: Callable[[], bool]) -> None:
-        start = 0
-        concurrency = 1
-        while start < len(keys) and should_continue():
-            started_at = monotonic()
-            group = keys[start : start + concurrency]
-            for key, result in (await _read_concurrently(transport, group, level, stop)).items():
-                found[key] = result
-                sizes.add_sample(folder, _size_of(result))
-            start += concurrency
-
-            # The requests share the link, and each must finish within one attempt.
-            is_fast = monotonic() - started_at < transport.settings.attempt_timeout / 4
-            concurrency = min(2 * concurrency, READS_MAX) if is_fast else max(concurrency // 2, 1)
-
-    await read_separately(list(operations), lambda: sizes.are_large(folder))
-
-    remaining = {key: operation for key, operation in operations.items() if key not in found}
-    results = await _batches.run(transport, remaining, level, stop)
-    batched = {key: state for key, result in results.items() if (state := _state_of(result))}
-    if batched:
-        sizes.set_average(folder, sum(map(_size_of, batched.values())) / len(batched))
-    found |= batched
-
-    # These did not fit into a response.
-    await read_separately([key for key in remaining if key not in found], lambda: True)
+    found = {key: state for key, result in results.items() if (state := _state_of(result))}
+    omitted = [key for key in operations if key not in found]
+    for start in range(0, len(omitted), READS_MAX):
+        found |= await _read_concurrently(
+            transport, omitted[start : start + READS_MAX], level, stop
+        )
     return {key: found[key] for key in operations}
 
 
 async def _read_concurrently(
     transport: Transport, keys: list[str], level: Consistency | None, stop: Signal | None
 ) -> dict[str, ReadResult]:
-    first, *others = keys
+    """The reads share the link, so one that fails among the others is repeated on its own."""
+    timeout = min(transport.settings.attempt_timeout, transport.settings.timeout)
     done = Signal()
     try:
         jobs = {
-            key: transport.io.spawn(read(transport, key, level, stop=stop), done) for key in others
+            key: transport.io.spawn(read(transport, key, level, stop=stop, timeout=timeout), done)
+            for key in keys
         }
-        found = {first: await read(transport, first, level, stop=stop)}
-        for key, job in jobs.items():
+        for job in jobs.values():
             await transport.io.wait(job)
-            found[key] = job.result()
-        return found
     finally:
         done.set()
 
+    found = {}
+    for key, job in jobs.items():
+        if isinstance(job.error, StoreError) and job.error.is_transient:
+            found[key] = await read(transport, key, level, stop=stop)
+        else:
+            found[key] = job.result()
+    return found
+
 
 def _state_of(result: Json) -> ReadResult | None:
-    """Decodes the result of a batch's read. Returns None if the response had no room for it."""
+    """Decodes the result of a batch's read. Returns None if the node has omitted the value."""
     if record := result.get("record"):
         return entry_of(record), record["version"]
     return (None, result.get("version", "")) if result["status"] == 404 else None
-
-
-def _size_of(result: ReadResult) -> int:
-    entry, _ = result
-    return len(entry.value) if entry else 0
 
 
 class Listing:

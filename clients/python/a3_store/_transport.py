@@ -15,7 +15,6 @@ from ._responses import Json, Response
 from ._retries import Attempts
 from ._routes import Routes
 from ._settings import Address, Settings, find_addresses
-from ._value_sizes import ValueSizes
 
 # A hedged request is resent at this interval until a node responds, up to `HEDGES_MAX` copies.
 HEDGE_DELAY = 0.15
@@ -44,7 +43,6 @@ class Transport:
     def __init__(self, settings: Settings, io: Io, *, follows_tests: bool = False) -> None:
         self.settings = settings
         self.io = io
-        self.value_sizes = ValueSizes()
         self._own_routes = Routes(settings.addresses)
         self._follows_tests = follows_tests
         self._earlier_redirects = _redirects.active

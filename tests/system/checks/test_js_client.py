@@ -37,7 +37,7 @@ def beside_cluster(*command: str) -> str:
 def test_calls() -> None:
     """Arguments, errors, conditions, batches, mirrors, elections, `close` and sessions."""
     install(SESSIONS, KEYV)
-    for name in ("calls", "applications", "redirects", "listings", "large-values", "mixed-values", "outcomes",
+    for name in ("calls", "applications", "redirects", "listings", "large-values", "outcomes",
                  "last-attempt", "late-answers", "secured", "watch-cursors", "loaded-twice", "binary-keys", "lock-waits",
                  "listing-levels", "proxies", "leftovers", "adapter-races", "retried-writes"):
         beside_cluster("node", "--test-reporter=spec", f"{name}.test.mjs")

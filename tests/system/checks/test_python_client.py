@@ -23,7 +23,7 @@ def test_calls(tmp_path: pathlib.Path) -> None:
     """Tests the blocking and async client APIs, closing, forking, and the Django cache backend."""
     run_tests(tmp_path, "test_calls.py", "test_lifetimes.py", "test_django.py", "test_applications.py",
               "test_listings.py", "test_listing_levels.py", "test_enums.py", "test_outcomes.py", "test_last_attempt.py",
-              "test_late_answers.py", "test_watch_cursors.py", "test_request_counts.py", "test_proxies.py",
+              "test_late_answers.py", "test_watch_cursors.py", "test_large_reads.py", "test_proxies.py",
               "test_leftovers.py", "test_retried_writes.py", "-k", "not new_project and not topology_change")
 
 
