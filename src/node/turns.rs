@@ -11,21 +11,22 @@ use std::time::Duration;
 
 use a3_ports::{Destination, PeerReply, PeerRequest};
 use a3_protocol::register::line::Standing;
-use a3_types::{Hlc, IdempotencyId, Key, Level, NodeNum, Place};
+use a3_types::{Hlc, IdempotencyId, Key, NodeNum, Place};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::Node;
 use crate::kv::conditional::Visit;
 #[cfg(doc)]
 use crate::kv::request::FailureKind;
-use crate::kv::request::{Get, ReadPurpose};
 
 /// How often a waiter checks that its line is still at the key's proposer.
 const PROPOSER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// How long after the end of a wait the proposer may reply, in addition to its distance.
+const REPLY_MARGIN: Duration = Duration::from_millis(100);
 /// The pause after a proposer has failed to let a waiter wait.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
-/// How often a quorum is asked about a value, in case the proposer's copy has missed its deletion.
-const QUORUM_READ_INTERVAL: Duration = Duration::from_secs(1);
+/// How often the first waiter looks at the time, because the median clock can jump.
+const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Node {
     /// Returns the place of a create. Without a `ticket`, it is at the end of the line.
@@ -49,10 +50,12 @@ impl Node {
         let wait = until.saturating_duration_since(Instant::now());
         let wait_ms = u32::try_from(wait.as_micros().div_ceil(1000)).unwrap_or(u32::MAX);
         let request = PeerRequest::Turn { key: key.clone(), place, wait_ms };
+        // The proposer keeps the place only if it ends the call itself.
+        let deadline = until + REPLY_MARGIN + 2 * self.parts.health.round_trip(proposer).distance();
 
         tokio::select! {
             biased;
-            reply = self.parts.peers.call(Destination::Member(proposer), request, until) => {
+            reply = self.parts.peers.call(Destination::Member(proposer), request, deadline) => {
                 if reply.is_err() {
                     sleep_until(until.min(Instant::now() + RETRY_DELAY)).await;
                 }
@@ -80,10 +83,11 @@ impl Node {
     pub(crate) async fn serve_turn(&self, key: &Key, place: Place, wait_ms: u32) -> PeerReply {
         let visit = self.conditional.lines.enter(key, place);
         let wait = Duration::from_millis(wait_ms.into());
-        let has_turn = timeout(wait, self.stand_in_line(&visit, key)).await.is_ok();
+        let _ = timeout(wait, self.stand_in_line(&visit, key)).await;
 
-        // Each waiter of a hung node would otherwise hold up the line until its turn lapses.
-        if has_turn && self.parts.health.is_reachable(place.node) {
+        // Either the create follows, or the client may return with its ticket. The waiters of a hung
+        // node do neither, and each would hold up the line until its place lapses.
+        if self.parts.health.is_reachable(place.node) {
             visit.keep_place();
         }
         PeerReply::Waited
@@ -99,7 +103,11 @@ impl Node {
                     () = visit.wait_for_movement() => {}
                     () = sleep_until(visit.instant_of(ms)) => {}
                 },
-                Standing::Blocked { .. } => self.wait_while_blocked(visit, key).await,
+                Standing::Blocked { .. } => tokio::select! {
+                    biased;
+                    () = self.wait_while_blocked(visit, key) => {}
+                    () = visit.follow_quorum(&self.coordinator) => {}
+                },
             }
         }
     }
@@ -107,36 +115,20 @@ impl Node {
     /// Follows the key for the first waiter. A delete that this node decides wakes it directly.
     async fn wait_while_blocked(&self, visit: &Visit<'_>, key: &Key) {
         let local_changes = self.watches.follow_local_changes(key);
-        let mut next_read = Instant::now() + QUORUM_READ_INTERVAL;
         visit.read_local_copy().await;
 
         while let Standing::Blocked { expires_at_ms } = visit.standing() {
             let median_ms = self.parts.clock.median_time().earlier.ms();
-            let lifetime = expires_at_ms.map_or(QUORUM_READ_INTERVAL, |at| {
-                Duration::from_millis(at.saturating_sub(median_ms)).min(QUORUM_READ_INTERVAL)
-            });
+            let lifetime_ms = expires_at_ms.map_or(u64::MAX, |at| at.saturating_sub(median_ms));
+            let pause = Duration::from_millis(lifetime_ms).min(EXPIRY_CHECK_INTERVAL);
 
             tokio::select! {
                 biased;
                 () = visit.wait_for_movement() => {}
-                () = self.read_quorum_at(next_read, visit, key) => {
-                    next_read = Instant::now() + QUORUM_READ_INTERVAL;
-                }
-                () = sleep(lifetime), if lifetime < QUORUM_READ_INTERVAL => {}
-                _ = local_changes.wait_for_change(next_read + QUORUM_READ_INTERVAL) => {
+                _ = local_changes.wait_for_change(Instant::now() + pause) => {
                     visit.read_local_copy().await;
                 }
             }
-        }
-    }
-
-    async fn read_quorum_at(&self, time: Instant, visit: &Visit<'_>, key: &Key) {
-        sleep_until(time).await;
-        let deadline = (Instant::now() + QUORUM_READ_INTERVAL).into();
-        let get =
-            Get { key: key.clone(), level: Level::Quorum, deadline, purpose: ReadPurpose::Range };
-        if let Ok(found) = self.coordinator.read(get).await {
-            visit.on_quorum_read(found.record.as_ref());
         }
     }
 }

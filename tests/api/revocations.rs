@@ -50,6 +50,27 @@ async fn revocation_either_invalidates_the_token_or_fails() {
 }
 
 #[tokio::test]
+async fn waiting_create_fails_if_its_token_is_revoked_before_its_turn() {
+    let (cluster, signer) = secured(1).await;
+    let admin = Holder::new(cluster.at(1), &signer, &token("admin", admin()));
+    let (id, text) = created(&admin, "worker").await;
+    let worker = holder(&cluster, 1, &text);
+    admin.request("PUT", "/kv/lock", "admin").await;
+
+    let headers = [("authorization", worker.header.as_str()), ("if-none-match", "*")];
+    let create = worker.client.request("PUT", "/kv/lock?wait=60s", &headers, "worker");
+    let (response, ()) = tokio::join!(create, async {
+        // By the end of this wait, the create stands in line.
+        worker.client.request("PUT", "/kv/lock?wait=100ms", &headers, "other").await;
+        admin.request("DELETE", &format!("/tokens/{id}"), "").await;
+        admin.request("DELETE", "/kv/lock", "").await;
+    });
+
+    assert_eq!(response.status, 401, "{response:?}");
+    assert_eq!(admin.status("GET", "/kv/lock").await, 404);
+}
+
+#[tokio::test]
 async fn token_in_use_is_listed_with_its_creator() {
     let (cluster, signer) = secured(1).await;
     let admin = Holder::new(cluster.at(1), &signer, &token("admin", admin()));

@@ -10,7 +10,7 @@ use a3_types::{Condition, EntityTags, Hlc, Level, Place};
 use axum::http::HeaderValue;
 use axum::http::request::Parts;
 use axum::response::Response;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep_until};
 
 use super::admission::{Permit, admit};
 use super::recording::RecordedOperation;
@@ -20,7 +20,11 @@ use crate::http::ApiState;
 use crate::http::problem::{Code, Problem};
 use crate::http::request::deadline::client_deadline;
 use crate::http::request::permit::RequestPermit;
+use crate::http::request::sender::TokenHolder;
 use crate::http::request::shares::Requester;
+
+/// Keeps a create from spinning if its proposer has no line yet, as during an upgrade.
+const PAUSE_AFTER_REJECTION: Duration = Duration::from_millis(50);
 
 /// The parameters `wait` and `ticket`.
 #[derive(Clone, Copy)]
@@ -106,8 +110,10 @@ impl WaitingCreate<'_> {
                     node.wait_for_turn(&self.put.key, self.place, proposer, self.until).await
                 }
                 // A write that does not wait was faster. An idempotency key makes that result final.
-                Err(FailureKind::ConditionFailed) => {
-                    self.put.idempotency.is_none() && Instant::now() < self.until
+                Err(FailureKind::ConditionFailed) if self.put.idempotency.is_none() => {
+                    self.become_long_poll()?;
+                    sleep_until(self.until.min(Instant::now() + PAUSE_AFTER_REJECTION)).await;
+                    Instant::now() < self.until
                 }
                 _ => false,
             };
@@ -133,6 +139,11 @@ impl WaitingCreate<'_> {
     }
 
     async fn admit_again(&mut self) -> Result<Permit, Problem> {
+        if let Some(holder) = TokenHolder::from_extensions(&self.parts.extensions) {
+            let validity = self.api.node.access().check(&holder.0);
+            validity.map_err(|reason| holder.rejection_problem(reason))?;
+        }
+
         let client = Requester::from_extensions(&self.parts.extensions);
         let bytes = self.put.edit.size();
         let scope = Scope::Write { key: &self.put.key, level: Level::Linearizable, bytes };

@@ -116,8 +116,9 @@ codes! {
          condition on the current version.";
     NoTurn = "no-turn", CONFLICT, true, "The wait has ended without a turn",
         "The key still had a value, or other requests were ahead in its line, when the time in \
-         `wait` was up. Nothing was written. To keep your place, send the request again with the \
-         A3-Ticket header of this response as its `ticket` parameter.";
+         `wait` was up. This attempt wrote nothing. To keep your place, send the request again \
+         with the A3-Ticket header of this response as its `ticket` parameter. If an earlier \
+         attempt had an unknown outcome, the value may be your own, so retry without `wait`.";
     Overtaken = "overtaken", CONFLICT, false, "The retry could undo a conditional write",
         "Since the time in A3-First-Attempt, the key was written and then changed by a conditional \
          write or an update. That write may have been your earlier attempt, so the retry wrote \

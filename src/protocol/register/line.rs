@@ -53,7 +53,13 @@ pub struct Line {
 
 impl Line {
     pub fn on_call_started(&mut self, place: Place) {
-        if let Some(waiter) = self.waiter(place.request) {
+        // A client whose wait has ended returns with its ticket, but in a new request.
+        let is_same = |waiter: &&mut Waiter| {
+            waiter.place.request == place.request
+                || (waiter.calls == 0 && waiter.place.ticket == place.ticket)
+        };
+        if let Some(waiter) = self.waiters.iter_mut().find(is_same) {
+            waiter.place.request = place.request;
             waiter.calls += 1;
             waiter.expected_until_ms = 0;
             return;
@@ -88,10 +94,16 @@ impl Line {
         }
     }
 
-    /// Replaces what is known with the result of a quorum read. Its version can be lower than a
-    /// known one, as after the loss of a disk.
-    pub fn on_quorum_read(&mut self, record: Option<&Record>) {
-        self.newest = None;
+    pub fn newest_version(&self) -> Option<Version> {
+        self.newest.as_ref().map(|newest| newest.version)
+    }
+
+    /// Takes note of a quorum read, which began when `known_before` was the newest version. The
+    /// read can find a lower one, as after the loss of a disk.
+    pub fn on_quorum_read(&mut self, known_before: Option<Version>, record: Option<&Record>) {
+        if self.newest_version() == known_before {
+            self.newest = None;
+        }
         if let Some(record) = record {
             self.on_record(record);
         }
@@ -101,7 +113,15 @@ impl Line {
     /// the one by which values expire.
     pub fn try_turn(&mut self, request: u64, now_ms: u64, median: Hlc) -> Standing {
         self.remove_absent(now_ms);
-        let index = self.waiters.iter().position(|waiter| waiter.has_turn).unwrap_or(0);
+
+        // A turn that is not in use yields to an older ticket. If it did not, waiters that return
+        // too slowly could take the turn from each other forever.
+        let in_use = self.waiters.iter().position(|waiter| waiter.has_turn && waiter.calls > 0);
+        let index = in_use.unwrap_or(0);
+        for waiter in self.waiters.iter_mut().skip(index + 1) {
+            waiter.has_turn = false;
+        }
+
         let Some(first) = self.waiters.get_mut(index) else { return Standing::Turn };
         if first.place.request != request {
             let lapses_at_ms = (first.calls == 0).then_some(first.expected_until_ms);
@@ -170,15 +190,41 @@ mod tests {
     }
 
     #[test]
-    fn unused_turn_holds_up_even_an_older_ticket_until_it_lapses() {
+    fn unused_turn_holds_up_the_line_until_it_lapses() {
+        let mut line = line_of(&[1, 2]);
+        assert_eq!(line.try_turn(1, 0, Hlc::ZERO), Standing::Turn);
+        line.expect(1, 100);
+        line.on_call_ended(1);
+
+        assert_eq!(line.try_turn(2, 99, Hlc::ZERO), Standing::Behind { lapses_at_ms: Some(100) });
+        assert_eq!(line.try_turn(2, 100, Hlc::ZERO), Standing::Turn);
+    }
+
+    #[test]
+    fn older_ticket_takes_over_a_turn_unless_it_is_in_use() {
+        let place = |number| Place { ticket: Hlc(number), request: number, node: NodeNum(1) };
         let mut line = line_of(&[2]);
         assert_eq!(line.try_turn(2, 0, Hlc::ZERO), Standing::Turn);
+        line.on_call_started(place(1));
+        assert_eq!(line.try_turn(1, 0, Hlc::ZERO), BEHIND);
+
         line.expect(2, 100);
         line.on_call_ended(2);
-        line.on_call_started(Place { ticket: Hlc(1), request: 1, node: NodeNum(1) });
+        assert_eq!(line.try_turn(1, 0, Hlc::ZERO), Standing::Turn);
 
-        assert_eq!(line.try_turn(1, 99, Hlc::ZERO), Standing::Behind { lapses_at_ms: Some(100) });
-        assert_eq!(line.try_turn(1, 100, Hlc::ZERO), Standing::Turn);
+        line.on_call_started(place(2));
+        assert_eq!(line.try_turn(2, 0, Hlc::ZERO), BEHIND);
+    }
+
+    #[test]
+    fn new_request_with_the_same_ticket_takes_over_a_kept_place() {
+        let mut line = line_of(&[1, 2]);
+        line.expect(1, 100);
+        line.on_call_ended(1);
+
+        line.on_call_started(Place { ticket: Hlc(1), request: 7, node: NodeNum(2) });
+
+        assert_eq!(line.try_turn(7, 0, Hlc::ZERO), Standing::Turn);
     }
 
     #[test]
@@ -204,7 +250,9 @@ mod tests {
 
         line.on_record(&record(6, lock(None)));
         assert_eq!(line.try_turn(1, 0, Hlc::ZERO), Standing::Blocked { expires_at_ms: None });
-        line.on_quorum_read(None);
+        line.on_quorum_read(None, None);
+        assert_eq!(line.try_turn(1, 0, Hlc::ZERO), Standing::Blocked { expires_at_ms: None });
+        line.on_quorum_read(line.newest_version(), None);
         assert_eq!(line.try_turn(1, 0, Hlc::ZERO), Standing::Turn);
     }
 }

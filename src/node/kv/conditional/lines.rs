@@ -7,11 +7,13 @@ use std::time::Duration;
 
 use a3_ports::{CallKind, ReadPart, ReplicaReply, ReplicaRequest, Submission};
 use a3_protocol::register::line::{Line, Standing};
-use a3_types::{Key, Place, Record};
+use a3_types::{Key, Level, Place, Record};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep_until, timeout};
 
+use crate::kv::coordinator::Coordinator;
+use crate::kv::request::{Get, ReadPurpose};
 use crate::parts::NodeParts;
 use crate::shared::reply_inbox::ReplyInbox;
 
@@ -19,10 +21,14 @@ use crate::shared::reply_inbox::ReplyInbox;
 const RETURN_TIME: Duration = Duration::from_millis(100);
 /// A line does without this node's copy of the key if the disk is slower than this.
 const LOCAL_READ_TIMEOUT: Duration = Duration::from_millis(100);
+/// How often a quorum is asked about a value, in case this node's copy has missed its deletion.
+const QUORUM_READ_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 struct SharedLine {
     line: Line,
+    /// Belongs to the line, because each wait may be shorter than the interval.
+    next_quorum_read: Option<Instant>,
     /// The signal that wakes each running call, with its request.
     calls: Vec<(u64, Arc<Notify>)>,
 }
@@ -143,12 +149,35 @@ impl Visit<'_> {
         }
     }
 
-    pub(crate) fn on_quorum_read(&self, record: Option<&Record>) {
-        self.with_line(|line| line.on_quorum_read(record));
+    /// Reads the key from a quorum now and then. Never returns.
+    pub(crate) async fn follow_quorum(&self, coordinator: &Coordinator) {
+        loop {
+            let in_a_while = || Instant::now() + QUORUM_READ_INTERVAL;
+            let due =
+                self.with_shared(|shared| *shared.next_quorum_read.get_or_insert(in_a_while()));
+            sleep_until(due).await;
+
+            let known_before = self.with_line(|line| line.newest_version());
+            let (key, deadline) = (self.key.clone(), in_a_while().into());
+            let get = Get { key, level: Level::Quorum, deadline, purpose: ReadPurpose::Range };
+            let result = coordinator.read(get).await;
+
+            self.with_shared(|shared| {
+                shared.next_quorum_read = None;
+                if let Ok(found) = result {
+                    shared.line.on_quorum_read(known_before, found.record.as_ref());
+                    shared.wake_next();
+                }
+            });
+        }
     }
 
     fn with_line<T>(&self, action: impl FnOnce(&mut Line) -> T) -> T {
-        action(&mut self.lines.by_key.lock().entry(self.key.clone()).or_default().line)
+        self.with_shared(|shared| action(&mut shared.line))
+    }
+
+    fn with_shared<T>(&self, action: impl FnOnce(&mut SharedLine) -> T) -> T {
+        action(self.lines.by_key.lock().entry(self.key.clone()).or_default())
     }
 }
 
