@@ -227,14 +227,16 @@ def test_previous_release(tmp_path: pathlib.Path, older: str) -> None:
     os.environ["A3_BINARY"] = server
     for language in ("js", "python"):
         shutil.copytree(clients / language / "tests", tmp_path, dirs_exist_ok=True)
-    # The current packages' locks need the current server.
-    js_filter = [] if older == "clients" else ["--test-name-pattern=^(?!<root>|.*(lock|leader|one warning))"]
-    python_locks = ["test_lifetimes.py"] if older == "clients" else []
+    # The current packages' locks, watches and reads of many keys need the current server.
+    js_excluded = "lock|leader|one warning|dots in|many keys|mirror|session"
+    python_excluded = "exceed_the_limits or json_and_expiry or odd_keys or marker_follows or new_project or keep_their_types"
+    js_filter = [] if older == "clients" else [f"--test-name-pattern=^(?!<root>|.*({js_excluded}))"]
+    python_selection = ["test_lifetimes.py"] if older == "clients" else ["-k", f"not ({python_excluded})"]
 
     node_app(tmp_path, *EXPRESS, clients=clients)
     run(server, "dev", "--rf", "2", "--", "node", *js_filter, "calls.test.mjs")
     python = python_app(tmp_path, "pytest==9.2.0", "django==5.2.20", clients=clients)
-    run(python, "-m", "pytest", "test_calls.py", "test_django.py", *python_locks)
+    run(python, "-m", "pytest", "test_calls.py", "test_django.py", *python_selection)
 
 
 LOCKED_COUNTER = """
