@@ -53,17 +53,9 @@ impl Condition {
         *self == Self::default()
     }
 
-    /// Returns a condition that always fails. A write with this condition acts as a read, because a
-    /// failed conditional write returns the current record.
+    /// Returns a condition that always fails.
     pub fn never() -> Self {
         Self { if_match: Some(EntityTags::Of(Vec::new())), ..Self::default() }
-    }
-
-    /// Returns an always-false condition that the tombstone purge uses to complete a key's pending
-    /// Paxos write without writing anything new. The proposer recognizes this exact condition and
-    /// waits for its local replica's promise.
-    pub fn for_settling_register() -> Self {
-        Self { if_none_match: Some(EntityTags::Any), ..Self::never() }
     }
 
     /// Sets `timestamp_then`, given a function that maps Unix seconds to hybrid timestamps.

@@ -10,7 +10,6 @@
 use std::collections::BTreeMap;
 
 use a3_ports::{PeerError, PeerReply, PeerRequest};
-use a3_types::Condition;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -31,10 +30,9 @@ pub(in crate::mesh) fn size_if_streamable(request: &PeerRequest) -> Option<usize
         return None;
     };
 
-    // The reply to a read contains the value, which may be large.
-    let is_read = proposal.condition == Condition::never();
     let bytes = message_size::proposal_size(proposal, trace.as_deref());
-    (!is_read && followers.is_empty() && bytes <= FORWARD_BYTES_MAX).then_some(bytes)
+    // The reply to a read contains the value, which may be large.
+    (!proposal.is_read() && followers.is_empty() && bytes <= FORWARD_BYTES_MAX).then_some(bytes)
 }
 
 /// A forwarded proposal that is waiting for its result.

@@ -4,13 +4,13 @@ use bytes::Bytes;
 
 use super::register::IdempotencyId;
 use super::replica::ReplyError;
-use crate::condition::Condition;
+use crate::condition::{Condition, EntityTags};
 use crate::id::{NodeNum, OpId};
 use crate::key::Key;
 use crate::record::Record;
 use crate::version::{Hlc, Version};
-use crate::write::Edit;
 use crate::write::update::UpdateError;
+use crate::write::{Edit, NewContent};
 
 /// A write that must be agreed on through Paxos.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -25,12 +25,40 @@ pub struct Proposal {
 }
 
 impl Proposal {
+    /// Returns a Paxos read. It is a delete whose condition always fails, so its verdict is
+    /// [`Verdict::ConditionFailed`] with the current record.
+    pub fn read(key: Key, op: OpId) -> Self {
+        let edit = Edit::Write(NewContent::Tombstone);
+        Self { key, condition: Condition::never(), edit, op, idempotency: None }
+    }
+
+    /// Whether this can only report the current record. That includes a client's write whose
+    /// `If-Match` names no valid version.
+    pub fn is_read(&self) -> bool {
+        self.condition == Condition::never()
+    }
+
+    /// Returns a proposal that completes the key's unfinished write, and writes nothing new. Its
+    /// proposer waits for its own replica's promise, which may be the only one that has that write.
+    pub fn settlement(key: Key, op: OpId) -> Self {
+        Self { condition: settlement_condition(), ..Self::read(key, op) }
+    }
+
+    pub fn is_settlement(&self) -> bool {
+        self.condition == settlement_condition()
+    }
+
     /// Whether the condition holds for the live record. Changing a TTL also requires an existing
     /// value.
     pub fn applies_to(&self, live: Option<&Record>) -> bool {
         let needs_value = matches!(self.edit, Edit::Touch { .. });
         self.condition.is_met_by(live) && (live.is_some() || !needs_value)
     }
+}
+
+/// Returns a condition that always fails, but that a proposer can tell from that of a read.
+fn settlement_condition() -> Condition {
+    Condition { if_none_match: Some(EntityTags::Any), ..Condition::never() }
 }
 
 /// How long a proposer may take, and how much longer it may wait for replicas that are alive.

@@ -44,7 +44,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use a3_ports::{PeerError, PeerReply};
 use a3_protocol::topology::ring::Placement;
 use a3_types::limits::SMALL_VALUE_BYTES_MAX;
-use a3_types::{Condition, Degradation, Level, OpId, Proposal, ReplyError, Verdict};
+use a3_types::{Degradation, Level, OpId, Proposal, ReplyError, Verdict};
 use tokio::sync::Semaphore;
 
 use super::coordinator::Coordinator;
@@ -153,7 +153,7 @@ impl ConditionalWrites {
             return Box::pin(self.serve_sequence(proposal, followers, timing)).await;
         }
 
-        let is_read = proposal.condition == Condition::never();
+        let is_read = proposal.is_read();
         if is_read {
             // A read undoes nothing, however late it is.
             timing.deadline.client_leaves_at = None;

@@ -8,7 +8,7 @@
 
 use std::sync::Arc;
 
-use a3_types::{Condition, Edit, Key, Level, NewContent, NodeNum, OpId, Proposal, Verdict};
+use a3_types::{Key, Level, NodeNum, OpId, Proposal, Verdict};
 use tokio::time::Instant;
 
 use super::ConditionalWrites;
@@ -32,7 +32,7 @@ impl ConditionalWrites {
             return Ok(found);
         }
 
-        let proposal = self.read_proposal(key);
+        let proposal = Proposal::read(key, OpId(self.parts.entropy.uuid()));
         let (verdict, placement) = Box::pin(self.route_proposal(proposal, None, deadline))
             .await
             .map_err(|failure| Failure { outcome: None, ..failure })?;
@@ -65,20 +65,11 @@ impl ConditionalWrites {
     /// accept phase and storing the record. The caller has to inspect the replicas to see whether
     /// this succeeded.
     pub(crate) async fn settle(self: &Arc<Self>, proposer: NodeNum, key: Key, deadline: Instant) {
-        let proposal =
-            Proposal { condition: Condition::for_settling_register(), ..self.read_proposal(key) };
+        let proposal = Proposal::settlement(key, OpId(self.parts.entropy.uuid()));
         if proposer == self.parts.me {
             let _ = self.propose(proposal, self.local_timing(deadline.into())).await;
         } else {
             self.forward(proposer, &proposal, deadline.into(), false).await;
         }
-    }
-
-    /// Returns a proposal that reads the key. Its condition always fails, and the failure reports
-    /// the current record.
-    fn read_proposal(&self, key: Key) -> Proposal {
-        let condition = Condition::never();
-        let edit = Edit::Write(NewContent::Tombstone);
-        Proposal { key, condition, edit, op: OpId(self.parts.entropy.uuid()), idempotency: None }
     }
 }
