@@ -35,7 +35,7 @@ impl Node {
         let result = match write {
             Write::Plain(put) => {
                 self.check_joined(put.level)?;
-                self.coordinator.put(put, &mut None).await
+                self.coordinator.put(put).await.map_err(|failed| failed.failure)
             }
             Write::Conditional(put) => {
                 self.check_joined(Level::Linearizable)?;

@@ -226,6 +226,21 @@ pub struct Failure {
     pub failed_condition: Option<Box<FailedCondition>>,
 }
 
+/// A failed plain write.
+#[derive(Debug)]
+pub(crate) struct FailedPut {
+    pub(crate) failure: Failure,
+    /// The new record, if it may have reached a replica. An import sends it again, so that its
+    /// retry has the same version.
+    pub(crate) maybe_stored: Option<Box<Record>>,
+}
+
+impl From<Failure> for FailedPut {
+    fn from(failure: Failure) -> Self {
+        Self { failure, maybe_stored: None }
+    }
+}
+
 /// The state of a key at the time when a write's condition failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FailedCondition {

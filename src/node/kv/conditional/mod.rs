@@ -113,7 +113,12 @@ impl ConditionalWrites {
 
         // A create that has to wait is sent again, and counts then.
         if !matches!(result, Err(Failure { kind: FailureKind::NoTurn { .. }, .. })) {
-            self.coordinator.record_write(is_delete, Level::Linearizable, started_at, &result);
+            self.coordinator.record_write(
+                is_delete,
+                Level::Linearizable,
+                started_at,
+                result.as_ref(),
+            );
         }
         result
     }

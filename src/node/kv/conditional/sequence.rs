@@ -57,7 +57,7 @@ impl ConditionalWrites {
                 put.edit.is_delete(),
                 Level::Linearizable,
                 started_at,
-                &result,
+                result.as_ref(),
             );
             results.push(result);
         }

@@ -513,14 +513,14 @@ async fn linearizable_put_supersedes_the_newest_copy_of_a_majority() {
     };
 
     world.set(3, Mode::Down);
-    let receipt = world.nodes[1].0.put(put.clone(), &mut None).await.unwrap();
+    let receipt = world.nodes[1].0.put(put.clone()).await.unwrap();
     assert!(receipt.version > created.version);
     assert!(receipt.strict);
     assert!(!receipt.created);
 
     world.set(2, Mode::Down);
     let failure =
-        world.nodes[0].0.put(Put { content: value("c"), ..put }, &mut None).await.unwrap_err();
+        world.nodes[0].0.put(Put { content: value("c"), ..put }).await.unwrap_err().failure;
     assert_eq!(
         (failure.kind, failure.outcome),
         (FailureKind::Unavailable, Some(Outcome::NotApplied))

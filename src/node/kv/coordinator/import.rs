@@ -43,7 +43,7 @@ use tokio::time::Instant;
 use super::Coordinator;
 use super::active_write::write_request;
 use super::in_flight::{RequestEvent, RequestTag, RequestsInFlight};
-use crate::kv::request::{Failure, FailureKind, Get, Put, ReadPurpose, ReadResult};
+use crate::kv::request::{FailedPut, Failure, FailureKind, Get, Put, ReadPurpose, ReadResult};
 use crate::shared::deadline::Deadline;
 use crate::shared::reply_inbox::ReplyInbox;
 use crate::trace;
@@ -189,13 +189,16 @@ impl Coordinator {
         }
 
         let key = put.key.clone();
-        let mut record = None;
         let is_value = put.content != NewContent::Tombstone;
-        let result = self.put(put, &mut record).await;
-        *earlier_attempt =
-            record.map(|record| Arc::new(Mutex::new(ActiveImport::already_sent(key, record))));
+        let receipt = match self.put(put).await {
+            Ok(receipt) => receipt,
+            Err(FailedPut { failure, maybe_stored }) => {
+                let import = maybe_stored.map(|record| ActiveImport::already_sent(key, *record));
+                *earlier_attempt = import.map(|import| Arc::new(Mutex::new(import)));
+                return Err(failure);
+            }
+        };
 
-        let receipt = result?;
         if is_value && !receipt.created {
             Ok(ImportOutcome::ReplacedValue)
         } else {

@@ -23,7 +23,7 @@ use super::active_write::ActiveWrite;
 use super::in_flight::{RequestEvent, RequestsInFlight};
 use super::metrics::ClientOperation;
 use super::{Coordinator, steps};
-use crate::kv::request::{Failure, FailureKind, NewContent, Outcome, Put, Receipt};
+use crate::kv::request::{FailedPut, Failure, FailureKind, NewContent, Outcome, Put, Receipt};
 use crate::shared::deadline::Deadline;
 use crate::shared::reply_inbox::ReplyInbox;
 use crate::trace::{self, debug_log};
@@ -37,23 +37,19 @@ enum WriteOutcome {
 }
 
 impl Coordinator {
-    /// Writes a value or a tombstone. If the write fails but may have reached a replica, its record
-    /// is left in `maybe_stored` so that a retry can reuse the version.
-    pub(crate) async fn put(
-        &self,
-        put: Put,
-        maybe_stored: &mut Option<Record>,
-    ) -> Result<Receipt, Failure> {
+    /// Writes a value or a tombstone.
+    pub(crate) async fn put(&self, put: Put) -> Result<Receipt, FailedPut> {
         let level = put.level;
         let is_delete = matches!(put.content, NewContent::Tombstone);
 
         let started_at = self.begin_operation();
-        let result = self.write(put, maybe_stored).await;
-        self.record_write(is_delete, level, started_at, &result);
+        let result = self.write(put).await;
+        let client_result = result.as_ref().map_err(|failed| &failed.failure);
+        self.record_write(is_delete, level, started_at, client_result);
         result
     }
 
-    async fn write(&self, put: Put, maybe_stored: &mut Option<Record>) -> Result<Receipt, Failure> {
+    async fn write(&self, put: Put) -> Result<Receipt, FailedPut> {
         let deadline = put.deadline;
         let not_applied = |kind| Failure::unsent(kind, put.level).not_applied();
         let mut ring = self.parts.ring_for(put.level).map_err(Failure::not_applied)?;
@@ -68,7 +64,7 @@ impl Coordinator {
             (ring, prior) = Box::pin(self.read_prior_versions(ring, &put)).await?;
         }
         if let Some(attempt) = self.find_earlier_attempt(&ring, &put, &prior)? {
-            return Box::pin(self.complete_attempt(ring, put, attempt)).await;
+            return Ok(Box::pin(self.complete_attempt(ring, put, attempt)).await?);
         }
         let version = self
             .parts
@@ -112,14 +108,11 @@ impl Coordinator {
         let end = self.drive_write(&mut write, requests).await;
 
         // 4. Return a receipt, after another round if one is needed.
-        let result = self.finish_write(&mut write, ring, end).await;
-        *maybe_stored = match &result {
-            Err(failure) if failure.outcome != Some(Outcome::NotApplied) => {
-                Some(write.record.clone())
-            }
-            _ => None,
-        };
-        result
+        self.finish_write(&mut write, ring, end).await.map_err(|failure| {
+            let may_be_stored = failure.outcome != Some(Outcome::NotApplied);
+            let maybe_stored = may_be_stored.then(|| Box::new(write.record.clone()));
+            FailedPut { failure, maybe_stored }
+        })
     }
 
     /// Sends the record of an earlier attempt again, until it reaches the retry's level.
@@ -315,16 +308,16 @@ impl Coordinator {
         is_delete: bool,
         level: Level,
         started_at: Instant,
-        result: &Result<Receipt, Failure>,
+        result: Result<&Receipt, &Failure>,
     ) {
         let operation = if is_delete { ClientOperation::Delete } else { ClientOperation::Put };
-        let failure = result.as_ref().err().filter(|failure| !failure.kind.is_normal_result());
+        let failure = result.err().filter(|failure| !failure.kind.is_normal_result());
         self.metrics.record_operation(operation, level, started_at.elapsed(), failure.is_some());
 
         if let Some(failure) = failure {
             self.metrics.record_write_failure(failure.outcome.unwrap_or(Outcome::NotApplied));
         }
-        if result.as_ref().is_ok_and(|receipt| !receipt.strict) {
+        if result.is_ok_and(|receipt| !receipt.strict) {
             self.metrics.non_strict_writes.increment(1);
         }
     }

@@ -79,16 +79,13 @@ async fn older_import_does_not_restore_a_deleted_key() {
     let deadline = Instant::now() + Duration::from_secs(1);
     world
         .coordinator
-        .put(
-            Put {
-                key: key.clone(),
-                content,
-                level: Level::Quorum,
-                deadline: deadline.into(),
-                first_attempt_ms: None,
-            },
-            &mut None,
-        )
+        .put(Put {
+            key: key.clone(),
+            content,
+            level: Level::Quorum,
+            deadline: deadline.into(),
+            first_attempt_ms: None,
+        })
         .await
         .unwrap();
 

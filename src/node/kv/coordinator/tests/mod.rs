@@ -179,17 +179,15 @@ impl World {
         let content = NewContent::value(value);
         let deadline = Instant::now() + Duration::from_secs(1);
         self.coordinator
-            .put(
-                Put {
-                    key: key.clone(),
-                    content,
-                    level,
-                    deadline: deadline.into(),
-                    first_attempt_ms: None,
-                },
-                &mut None,
-            )
+            .put(Put {
+                key: key.clone(),
+                content,
+                level,
+                deadline: deadline.into(),
+                first_attempt_ms: None,
+            })
             .await
+            .map_err(|failed| failed.failure)
     }
 
     async fn get(&self, key: &Key, level: Level) -> Result<Option<Bytes>, Failure> {
@@ -373,7 +371,7 @@ async fn quorum_read_stores_an_expiry_and_read_at_one_does_not() {
         deadline: deadline.into(),
         first_attempt_ms: None,
     };
-    let version = w.coordinator.put(put, &mut None).await.unwrap().version;
+    let version = w.coordinator.put(put).await.unwrap().version;
 
     let read = async |level| {
         let deadline = Instant::now() + Duration::from_secs(1);
@@ -495,10 +493,11 @@ async fn write_times_out_if_the_clock_reservation_stalls() {
         deadline: deadline.into(),
         first_attempt_ms: None,
     };
-    let failure = tokio::time::timeout(Duration::from_secs(2), coordinator.put(put, &mut None))
+    let failure = tokio::time::timeout(Duration::from_secs(2), coordinator.put(put))
         .await
         .unwrap()
-        .unwrap_err();
+        .unwrap_err()
+        .failure;
     assert_eq!((failure.kind, failure.outcome), (FailureKind::TimedOut, Some(Outcome::NotApplied)));
 }
 
@@ -589,7 +588,7 @@ async fn write_adopts_a_newer_topology_and_is_sent_again() {
         deadline: deadline.into(),
         first_attempt_ms: None,
     };
-    let receipt = coordinator.put(put, &mut None).await.unwrap();
+    let receipt = coordinator.put(put).await.unwrap();
 
     assert_eq!(receipt.acked.len(), 2);
     assert_eq!(original.parts.routing.epoch(), Epoch(2));

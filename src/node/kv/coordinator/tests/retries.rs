@@ -13,7 +13,7 @@ async fn retry(w: &World, key: &Key) -> Result<Receipt, Failure> {
         deadline: (Instant::now() + Duration::from_secs(1)).into(),
         first_attempt_ms: Some(FIRST_ATTEMPT_MS),
     };
-    w.coordinator.put(put, &mut None).await
+    w.coordinator.put(put).await.map_err(|failed| failed.failure)
 }
 
 fn worlds() -> impl Iterator<Item = (World, Key)> {
