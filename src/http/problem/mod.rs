@@ -158,7 +158,7 @@ impl Problem {
     pub(in crate::http) fn with_unreachable_slots(
         mut self,
         slots: Vec<String>,
-        failed: Vec<(NodeNum, String)>,
+        failed: Vec<(NodeNum, impl ToString)>,
     ) -> Self {
         self.0.body.unreachable_slots = slots;
         self.0.body.failed =

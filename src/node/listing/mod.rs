@@ -44,7 +44,7 @@ pub struct ListingFailure {
     /// The unavailable slots. If this is empty and `kind` is `Unavailable`, this node was too busy.
     pub slots: SlotSet,
     /// The nodes that did not reply, and why.
-    pub failed: Vec<(NodeNum, String)>,
+    pub failed: Vec<(NodeNum, ReplyError)>,
 }
 
 pub(crate) struct Lister {
@@ -240,8 +240,8 @@ impl Lister {
                 ScanEvent::Reply(ScanReply { scan_number, result, .. }) => {
                     let reply = match result {
                         Ok(PeerReply::Scanned(page)) => Ok(page),
-                        Ok(_) => Err("sent an unexpected reply".to_owned()),
-                        Err(error) => Err(error.to_string()),
+                        Ok(_) => Err(ReplyError::UnexpectedReply),
+                        Err(error) => Err(ReplyError::Peer(error)),
                     };
                     machine.on_reply(scan_number, reply, &reachability)
                 }

@@ -23,10 +23,12 @@
 use std::sync::Arc;
 
 use a3_types::limits::{LISTING_BYTES_MAX, LISTING_ROWS_MAX};
-use a3_types::{Hlc, Key, Level, NodeNum, RecordInfo, ScanPage, ScanRequest, Slot, SlotSet};
+use a3_types::{
+    Hlc, Key, Level, NodeNum, RecordInfo, ReplyError, ScanPage, ScanRequest, Slot, SlotSet,
+};
 use bytes::Bytes;
 
-use super::sources::{ScanFailure, ScanSources};
+use super::sources::ScanSources;
 use super::{common_prefix, position_after, prefix_end};
 use crate::peers::health_view::ClusterHealthView;
 use crate::quorum::ReachabilityFn;
@@ -214,7 +216,7 @@ impl ListingMachine {
     pub fn on_reply(
         &mut self,
         number: usize,
-        reply: Result<ScanPage, String>,
+        reply: Result<ScanPage, ReplyError>,
         reachability: ReachabilityFn<'_>,
     ) -> Vec<ScanToSend> {
         let Some(position) = self.position.clone() else { return Vec::new() };
@@ -227,11 +229,11 @@ impl ListingMachine {
                 let doubtful = page.doubtful;
                 self.sources.on_page(number, page, &self.ring, &position);
                 if !doubtful.is_empty() {
-                    let failure = ScanFailure::Error("these slots contain damaged rows");
+                    let reason = ReplyError::Other("these slots contain damaged rows".into());
                     self.sources.replace_failed_source(
                         number,
                         doubtful,
-                        failure,
+                        reason,
                         &self.ring,
                         &position,
                         reachability,
@@ -241,11 +243,10 @@ impl ListingMachine {
             Err(reason) => {
                 source.awaits_reply = false;
                 let slots = source.slots;
-                let failure = ScanFailure::Error(&reason);
                 self.sources.replace_failed_source(
                     number,
                     slots,
-                    failure,
+                    reason,
                     &self.ring,
                     &position,
                     reachability,
@@ -274,7 +275,7 @@ impl ListingMachine {
         self.sources.replace_failed_source(
             number,
             slots,
-            ScanFailure::Timeout,
+            ReplyError::NoReply,
             &self.ring,
             &position,
             reachability,
@@ -341,7 +342,7 @@ impl ListingMachine {
     }
 
     /// Returns each node whose scan failed, and why.
-    pub fn failures(&self) -> Vec<(NodeNum, String)> {
+    pub fn failures(&self) -> Vec<(NodeNum, ReplyError)> {
         self.sources.failures()
     }
 

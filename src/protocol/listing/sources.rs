@@ -14,7 +14,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use a3_types::{Key, Level, NodeNum, ScanEntry, ScanPage, Slot, SlotSet};
+use a3_types::{Key, Level, NodeNum, PeerError, ReplyError, ScanEntry, ScanPage, Slot, SlotSet};
 use bytes::Bytes;
 
 use super::position_after;
@@ -22,16 +22,6 @@ use super::slot_quorum::{Preferences, Role, SlotQuorum, is_enough, is_strict};
 use crate::peers::health_view::ClusterHealthView;
 use crate::quorum::{Reachability, ReachabilityFn};
 use crate::topology::ring::Ring;
-
-const NO_REPLY: &str = "no reply yet";
-
-/// Why a source should be replaced.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum ScanFailure<'a> {
-    Error(&'a str),
-    /// The source may still reply, so it is kept for any slots that no other node can serve.
-    Timeout,
-}
 
 /// A node that is being scanned for a set of slots.
 #[derive(Clone, Debug)]
@@ -181,7 +171,7 @@ pub(super) struct ScanSources {
     missing_slots: SlotSet,
     /// Whether every slot has been scanned on a majority of its home replicas.
     is_strict: bool,
-    failed_nodes: BTreeMap<NodeNum, String>,
+    failed_nodes: BTreeMap<NodeNum, ReplyError>,
 }
 
 impl ScanSources {
@@ -227,7 +217,7 @@ impl ScanSources {
         self.is_strict
     }
 
-    pub(super) fn failures(&self) -> Vec<(NodeNum, String)> {
+    pub(super) fn failures(&self) -> Vec<(NodeNum, ReplyError)> {
         self.failed_nodes.iter().map(|(node, reason)| (*node, reason.clone())).collect()
     }
 
@@ -336,7 +326,7 @@ impl ScanSources {
 
         overdue.slots.remove(slot);
         overdue.replaced_slots.insert(slot);
-        self.failed_nodes.insert(overdue.role.node(), NO_REPLY.to_owned());
+        self.failed_nodes.insert(overdue.role.node(), ReplyError::NoReply);
 
         // The overdue node remains a candidate, in case the spare's node fails later.
         quorum.roles = roles_without(overdue.role);
@@ -349,7 +339,7 @@ impl ScanSources {
         &mut self,
         number: usize,
         slots: SlotSet,
-        failure: ScanFailure<'_>,
+        reason: ReplyError,
         ring: &Ring,
         position: &Bytes,
         reachability: ReachabilityFn<'_>,
@@ -365,8 +355,9 @@ impl ScanSources {
 
         // Look for replacements. If the source has merely timed out, keep it for the slots that no
         // other node can serve.
+        let may_still_reply = reason == ReplyError::NoReply;
         let mut unavailable = self.assign_sources(slots, ring, position, reachability);
-        if failure == ScanFailure::Timeout {
+        if may_still_reply {
             for slot in std::mem::take(&mut unavailable).iter() {
                 let quorum = &mut self.slot_quorums[slot.index()];
                 quorum.failed_roles.retain(|failed| *failed != role);
@@ -377,15 +368,11 @@ impl ScanSources {
         let unassigned_slots: SlotSet =
             slots.iter().filter(|s| !self.slot_quorums[s.index()].roles.contains(&role)).collect();
         if !unassigned_slots.is_empty() {
-            let reason = match failure {
-                ScanFailure::Error(reason) => reason,
-                ScanFailure::Timeout => NO_REPLY,
-            };
-            self.failed_nodes.insert(role.node(), reason.to_owned());
+            self.failed_nodes.insert(role.node(), reason);
         }
         if let Some(source) = self.sources.get_mut(number) {
             source.unassign_slots(unassigned_slots, ring);
-            if failure == ScanFailure::Timeout {
+            if may_still_reply {
                 source.is_overdue = true;
                 for slot in unassigned_slots.iter() {
                     source.replaced_slots.insert(slot);
@@ -435,7 +422,8 @@ impl ScanSources {
                 let fallbacks = placement.groups().filter_map(|group| group.fallback);
                 for node in placement.home_replicas().into_iter().chain(fallbacks) {
                     if preferences.state_of(node) == Reachability::Disconnected {
-                        self.failed_nodes.entry(node).or_insert_with(|| "unreachable".to_owned());
+                        let reason = ReplyError::Peer(PeerError::Unreachable);
+                        self.failed_nodes.entry(node).or_insert(reason);
                     }
                 }
                 continue;

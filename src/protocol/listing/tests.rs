@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use a3_types::{
-    Hlc, Level, NodeNum, PendingChange, RecordInfo, ScanPage, ScanRequest, Slot, SlotSet,
-    TopologyChange, Version, WriterId,
+    Hlc, Level, NodeNum, PeerError, PendingChange, RecordInfo, ReplyError, ScanPage, ScanRequest,
+    Slot, SlotSet, TopologyChange, Version, WriterId,
 };
 use proptest::prelude::*;
 
@@ -16,6 +16,7 @@ use crate::topology::ring::Ring;
 use crate::topology::testing::topology;
 
 const NOW: u64 = 1_000;
+const GONE: ReplyError = ReplyError::Peer(PeerError::Lost);
 
 pub(super) fn key(text: &str) -> Key {
     Key::new(text.to_owned()).unwrap()
@@ -147,11 +148,11 @@ pub(super) struct World {
 }
 
 impl World {
-    fn reply(&mut self, to_send: &ScanToSend) -> Result<ScanPage, String> {
+    fn reply(&mut self, to_send: &ScanToSend) -> Result<ScanPage, ReplyError> {
         let ring = Arc::clone(&self.ring);
         let replica = self.replicas.get_mut(&to_send.to).unwrap();
         if replica.down || replica.dies_after == Some(0) {
-            return Err("gone".into());
+            return Err(GONE);
         }
         replica.dies_after = replica.dies_after.map(|left| left - 1);
 
@@ -481,7 +482,7 @@ fn failed_page_keeps_only_keys_listed_before_the_failure() {
     let more = machine.on_reply(scans[1].number, Ok(short_page), &|_| Reachability::Reachable);
     assert_eq!((machine.state(), more.len()), (ListingState::Waiting, 1));
 
-    machine.on_reply(more[0].number, Err("gone".into()), &|_| Reachability::Reachable);
+    machine.on_reply(more[0].number, Err(GONE), &|_| Reachability::Reachable);
     assert_eq!(machine.state(), ListingState::Failed);
     assert!(machine.has_advanced());
 
@@ -509,7 +510,7 @@ fn node_that_a_spare_has_replaced_can_be_scanned_again() {
     let [second] = machine.on_source_timeout(stand_in.number, &all_up).try_into().unwrap();
     assert_eq!(second.to, slow.to);
 
-    let [third] = machine.on_reply(second.number, Err("gone".into()), &all_up).try_into().unwrap();
+    let [third] = machine.on_reply(second.number, Err(GONE), &all_up).try_into().unwrap();
     assert_eq!(third.to, stand_in.to);
 
     machine.on_reply(third.number, world.reply(&third), &all_up);
