@@ -99,6 +99,7 @@ pub(super) async fn export(
     let summary = ExportEndBody { strict: true, ..ExportEndBody::default() };
     let writer = RecordWriter {
         format,
+        level: request.level,
         header,
         summary,
         is_part,
@@ -147,6 +148,7 @@ fn parse_export_request(
 /// Formats the records of an export, and collects totals for the summary line.
 struct RecordWriter {
     format: TransferFormat,
+    level: Level,
     /// The CSV header row. Empty once it has been written.
     header: &'static [u8],
     summary: ExportEndBody,
@@ -181,7 +183,7 @@ impl PageWriter for RecordWriter {
     fn write_page(&mut self, page: &KeyPage, lines: &mut Vec<u8>) -> Result<(), Problem> {
         lines.extend_from_slice(std::mem::take(&mut self.header));
         if !page.strict {
-            self.summary.covered = Some(self.summary.is_covered() && page.covered);
+            self.summary.covered = Some(page.is_covered(self.level));
         }
         self.summary.strict &= page.strict;
 

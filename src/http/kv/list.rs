@@ -161,8 +161,8 @@ fn page_response(request: &ListRequest, page: &KeyPage, bytes: usize) -> Respons
     let link = cursor.as_ref().and_then(|cursor| next_page_link(request, cursor));
 
     let headers = [(CONTENT_TYPE, "application/json"), (VARY, "accept")];
-    let mut response =
-        (headers, serialize_json(&PageBody::from_page(page, cursor), bytes)).into_response();
+    let body = PageBody::from_page(page, request.level, cursor);
+    let mut response = (headers, serialize_json(&body, bytes)).into_response();
     if let Some(link) = link {
         response.headers_mut().insert(LINK, link);
     }

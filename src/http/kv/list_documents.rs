@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use a3_node::listing::{KeyPage, ListedKey};
-use a3_types::{SlotSet, text};
+use a3_types::{Level, SlotSet, text};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
@@ -48,13 +48,13 @@ impl<'a> From<&'a Bytes> for CommonPrefixBody<'a> {
 }
 
 impl<'a> PageBody<'a> {
-    pub(super) fn from_page(page: &'a KeyPage, next: Option<String>) -> Self {
+    pub(super) fn from_page(page: &'a KeyPage, level: Level, next: Option<String>) -> Self {
         Self {
             items: page.items.iter().map(ItemBody::from).collect(),
             common_prefixes: page.common_prefixes.iter().map(CommonPrefixBody::from).collect(),
             next,
             strict: page.strict,
-            covered: (!page.strict).then_some(page.covered),
+            covered: (!page.strict).then_some(page.is_covered(level)),
             unreachable_slots: slot_names(page.missing),
         }
     }
@@ -124,7 +124,6 @@ mod tests {
             common_prefixes: vec![Bytes::from_static(b"a/"), Bytes::from_static(b"z/")],
             next: None,
             strict: true,
-            covered: true,
             missing: SlotSet::NONE,
         };
         let mut lines = Vec::new();

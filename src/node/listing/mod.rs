@@ -153,7 +153,6 @@ impl Lister {
             match self.coordinator.backpressure.read(read, deadline.into(), || deadline).await {
                 Ok(found) => {
                     page.strict &= has_majority(&found, level);
-                    page.covered &= page.strict || level != Level::One;
                     match found.record {
                         Some(record) if found.live => Some(RecordInfo::from_record(&record, true)),
                         // The key was deleted or has expired since it was listed.

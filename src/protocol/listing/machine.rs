@@ -103,10 +103,16 @@ pub struct KeyPage {
     pub next: Option<Bytes>,
     /// Whether a majority of the home replicas replied for every listed slot.
     pub strict: bool,
-    /// Whether the page is guaranteed to reflect every acknowledged write, except those at `one`.
-    pub covered: bool,
     /// The slots that were unavailable for all or part of the page, which may lack their keys.
     pub missing: SlotSet,
+}
+
+impl KeyPage {
+    /// Whether a page that was listed at `level` is guaranteed to reflect every acknowledged write,
+    /// except those at `one`.
+    pub fn is_covered(&self, level: Level) -> bool {
+        self.strict || level != Level::One
+    }
 }
 
 /// A key that needs a quorum read before the walk can continue.
@@ -357,7 +363,6 @@ impl ListingMachine {
 
         KeyPage {
             strict,
-            covered: strict || self.request.level != Level::One,
             missing: if self.request.partial { self.missing_slots() } else { SlotSet::NONE },
             next: if is_last_page { None } else { self.position },
             items: self.items,

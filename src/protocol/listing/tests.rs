@@ -227,10 +227,11 @@ impl World {
         loop {
             let page = self.page(ListRequest { from: from.clone(), ..request.clone() })?;
             assert!(page.items.len() + page.common_prefixes.len() <= request.limit);
+            let is_covered = page.is_covered(request.level);
             for item in &page.items {
                 let outline = item.outline.as_ref().unwrap();
                 assert!(
-                    !page.covered || Some(outline) == self.truth.get(&item.key),
+                    !is_covered || Some(outline) == self.truth.get(&item.key),
                     "the newest copy"
                 );
             }
