@@ -37,15 +37,6 @@ impl From<Duration> for Timeout {
     }
 }
 
-impl From<ProposalTimeout> for Timeout {
-    fn from(ProposalTimeout { timeout_ms, patience_ms, .. }: ProposalTimeout) -> Self {
-        Self {
-            duration: Duration::from_millis(timeout_ms.into()),
-            patience: Duration::from_millis(patience_ms.into()),
-        }
-    }
-}
-
 impl Timeout {
     pub fn starting_at<T: Add<Duration, Output = T>>(self, start: T) -> Deadline<T> {
         Deadline { at: start + self.duration, patience: self.patience, client_leaves_at: None }
@@ -71,6 +62,22 @@ impl<T> From<T> for Deadline<T> {
 }
 
 impl<T: Copy + Ord + Add<Duration, Output = T> + Sub<Output = Duration>> Deadline<T> {
+    /// Returns the deadline of a proposal that arrives `now`, after `transit` on its way.
+    pub fn for_proposal(sent: ProposalTimeout, transit: Duration, now: T) -> Self {
+        let duration = Duration::from_millis(sent.timeout_ms.into());
+        let patience = Duration::from_millis(sent.patience_ms.into());
+        let client_wait = sent.client_wait_ms.map(|ms| Duration::from_millis(ms.into()));
+
+        // A coordinator that has only its patience left waits until the proposer counts as silent.
+        let has_coordinator_left = transit >= duration.max(patience.min(SILENCE_MIN));
+        let client_leaves_at = if has_coordinator_left {
+            Some(now)
+        } else {
+            client_wait.map(|wait| now + wait.saturating_sub(transit))
+        };
+        Self { at: now + duration, patience, client_leaves_at }
+    }
+
     /// Returns when the request stops waiting, even for nodes that are alive.
     pub fn end(self) -> T {
         self.at + self.patience

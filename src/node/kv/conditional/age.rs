@@ -7,7 +7,6 @@
 use std::time::Duration;
 
 use a3_ports::{Header, PeerError};
-use a3_protocol::peers::patience::{SILENCE_MIN, Timeout};
 use a3_types::{Hlc, ProposalTimeout, SendTime};
 use tokio::time::Instant;
 
@@ -64,22 +63,7 @@ impl ConditionalWrites {
         let sender_now_ms = clock.wall_ms().saturating_add_signed(lead_ms.saturating_neg());
         let transit = Duration::from_millis(sender_now_ms.saturating_sub(sent.wall_ms));
 
-        let now = Instant::now();
-        let client_leaves_at = remaining_wait(timeout, transit).map(|wait| now + wait);
-        let deadline = Deadline { client_leaves_at, ..Timeout::from(timeout).starting_at(now) };
+        let deadline = Deadline::for_proposal(timeout, transit, Instant::now());
         Ok(Timing { sent_at: sent.hlc, was_delayed: transit >= DELAY_MIN, deadline })
     }
-}
-
-/// Returns how much longer the client waits, if that is known, for a proposal that has spent
-/// `transit` on its way.
-fn remaining_wait(timeout: ProposalTimeout, transit: Duration) -> Option<Duration> {
-    // A coordinator that has only its patience left still waits until the proposer counts as silent.
-    let Timeout { duration, patience } = timeout.into();
-    if transit >= duration.max(patience.min(SILENCE_MIN)) {
-        return Some(Duration::ZERO);
-    }
-
-    let wait = Duration::from_millis(timeout.client_wait_ms?.into());
-    Some(wait.saturating_sub(transit))
 }

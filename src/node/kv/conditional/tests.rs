@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use a3_ports::testing::ModelStore;
 use a3_ports::{Header, PeerRequest, ReplicaCall, ReplicaReply, ReplicaRequest, ReplyTo, Spawn};
-use a3_protocol::peers::patience::Timeout;
+use a3_protocol::peers::patience::Deadline;
 use a3_protocol::topology::ring::Ring;
 use a3_types::{
     Ballot, Condition, Content, EntityTags, Epoch, Hlc, IdempotencyId, InstanceId, Key, NodeNum,
@@ -77,8 +77,8 @@ impl Wiring for Net {
         let proposer = Arc::clone(&self.proposers.lock()[&to]);
         match self.mode(to) {
             Mode::Up | Mode::Overloaded => {
-                let timing =
-                    proposer.local_timing(Timeout::from(timeout).starting_at(Instant::now()));
+                let deadline = Deadline::for_proposal(timeout, Duration::ZERO, Instant::now());
+                let timing = proposer.local_timing(deadline);
                 proposer.serve_proposal(*proposal, Vec::new(), timing).await
             }
             Mode::Down => Err(PeerError::Unreachable),

@@ -10,7 +10,7 @@ use a3_ports::{
     Hint, HintStore, RecordStore, Refusal, ReplicaCall, ReplicaReply, ReplicaRequest, ReplyTo,
     Spawn,
 };
-use a3_protocol::peers::patience::Timeout;
+use a3_protocol::peers::patience::Deadline;
 use a3_protocol::topology::ring::Ring;
 use a3_types::{
     Content, Hlc, Key, PendingChange, Record, SlotFloor, Topology, TopologyChange, Version,
@@ -88,8 +88,8 @@ impl Wiring for Wire {
             }
             PeerRequest::Propose { proposal, timeout, .. } => {
                 let proposer = &driver.conditional_writes;
-                let timing =
-                    proposer.local_timing(Timeout::from(timeout).starting_at(Instant::now()));
+                let deadline = Deadline::for_proposal(timeout, Duration::ZERO, Instant::now());
+                let timing = proposer.local_timing(deadline);
                 proposer.serve_proposal(*proposal, Vec::new(), timing).await
             }
             _ => Err(PeerError::Unreachable),
