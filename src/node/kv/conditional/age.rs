@@ -1,8 +1,5 @@
 //! Works out when an operation was sent, and from when its client may be gone.
-//!
-//! A cancellation cannot be relied on to say so. A proposal may wait in a socket while this node is
-//! paused or cut off, and its cancellation arrives behind it. A proxy may also keep a connection open
-//! after its client has left.
+//! `protocol::register::proposer::abandoned` explains why the proposer needs to know.
 
 use std::time::Duration;
 

@@ -9,6 +9,14 @@
 //!
 //! An operation is *late* if its client may have left before the batch began. If it turns out to be
 //! abandoned, it is skipped if the key has been written since the operation was sent.
+//!
+//! The driver learns in two ways that a client has left:
+//! - The request is cancelled, and its coordinator tells the proposer. An operation that is still
+//!   queued is then simply dropped.
+//! - The client's time has run out. This is needed because a proposal may wait in a socket while
+//!   the proposer is paused or cut off, with its cancellation behind it. A proxy may also keep a
+//!   connection open after its client has left. A proposal therefore says when it was sent and how
+//!   long its client waits, and the proposer subtracts the time in transit.
 
 use a3_types::{Hlc, Verdict};
 
