@@ -69,8 +69,8 @@ pub enum PeerRequest {
     GetChunkHash { epoch: Epoch, left_out: SlotSet, spans: Vec<Span> },
     /// Asks the receiver to compare its records in the given Merkle leaves with the sender's.
     FetchRange(LeafComparison),
-    /// Asks the receiver to compare its data with the given member's. A deep comparison with itself
-    /// makes the receiver scrub its rows and restore the damaged ones.
+    /// Asks the receiver to compare its data with the given member's. If that member is the
+    /// receiver, this is [`Self::restore_rows`] or [`Self::report_last_scrub`] instead.
     Converge { with: NodeNum, look: CompareDepth },
     /// Sends the digests of a slot's 256 leaves, and asks which of them differ on the receiver. A
     /// node that already has part of the slot uses this to fetch only what it lacks.
@@ -96,6 +96,19 @@ pub enum PeerRequest {
     DiskReport(DiskReport),
     /// Requests recent changes, for a watch.
     Changes { epoch: Epoch, ask: ChangesRequest },
+}
+
+impl PeerRequest {
+    /// Asks `receiver` to search its rows for damage and restore them. The reply has their number
+    /// in [`PairConvergence::differing`].
+    pub fn restore_rows(receiver: NodeNum) -> Self {
+        Self::Converge { with: receiver, look: CompareDepth::Deep }
+    }
+
+    /// Asks `receiver` for its [`PairConvergence::scrubbed_ms`].
+    pub fn report_last_scrub(receiver: NodeNum) -> Self {
+        Self::Converge { with: receiver, look: CompareDepth::Chunks }
+    }
 }
 
 /// The disk marks and purge floors from which a peer can tell whether its own disk was rolled back.

@@ -17,7 +17,7 @@ use std::time::Duration;
 use a3_ports::{LeafContents, NodeState, PeerReply, PeerRequest, StoreError};
 use a3_protocol::topology::ring::Ring;
 use a3_types::text::pluralize;
-use a3_types::{CompareDepth, Leaf, NodeNum, Slot};
+use a3_types::{Leaf, NodeNum, Slot};
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
@@ -109,9 +109,9 @@ impl AntiEntropy {
         totals.bytes / (totals.keys + totals.tombstones).max(1)
     }
 
-    /// Asks a peer for a deep comparison with itself, and returns how many rows it restored.
+    /// Asks a peer to restore its damaged rows, and returns their number.
     async fn scrub_peer(&self, peer: NodeNum) -> u64 {
-        let request = PeerRequest::Converge { with: peer, look: CompareDepth::Deep };
+        let request = PeerRequest::restore_rows(peer);
         match self.parts.call_member(peer, request, PEER_SCRUB_TIMEOUT).await {
             Ok(PeerReply::Convergence(result)) => result.differing,
             Ok(_) => 0,

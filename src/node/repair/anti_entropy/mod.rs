@@ -33,7 +33,7 @@ mod write_result;
 mod tests;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU8, AtomicU64};
 use std::time::Duration;
 
 use a3_ports::metrics::{self, Counter, DIRECTIONS, Gauge};
@@ -269,8 +269,7 @@ impl AntiEntropy {
         self.run_round(task).await
     }
 
-    /// Compares this node with `peer`, without repairing anything. If `peer` is this node, the
-    /// result contains only the time of the last scrub.
+    /// Compares this node with `peer`, without repairing anything.
     pub(crate) async fn compare(
         &self,
         peer: NodeNum,
@@ -278,13 +277,6 @@ impl AntiEntropy {
         chunks: &[u8],
         progress: &OperationProgress,
     ) -> Result<PairConvergence, RoundError> {
-        if peer == self.parts.me {
-            return Ok(PairConvergence {
-                scrubbed_ms: self.last_scrub_ms.load(Ordering::Relaxed),
-                ..PairConvergence::default()
-            });
-        }
-
         let comparison = async {
             // The semaphore is never closed. The permit is returned at the end of the block.
             let _permit = self.comparison_permits.acquire().await;
@@ -368,12 +360,23 @@ impl AntiEntropy {
         if node == self.parts.me {
             return self.compare_with_timeout(with, depth).await.map_err(|error| error.to_string());
         }
-        if !self.parts.health.is_reachable(node) {
+
+        let request = PeerRequest::Converge { with, look: depth };
+        self.ask_peer(node, request, compare_timeout(depth)).await
+    }
+
+    /// Sends one of the requests that are answered with a [`PairConvergence`].
+    async fn ask_peer(
+        &self,
+        peer: NodeNum,
+        request: PeerRequest,
+        timeout: Duration,
+    ) -> Result<PairConvergence, String> {
+        if !self.parts.health.is_reachable(peer) {
             return Err(PeerError::Unreachable.to_string());
         }
 
-        let request = PeerRequest::Converge { with, look: depth };
-        match self.parts.call_member(node, request, compare_timeout(depth)).await {
+        match self.parts.call_member(peer, request, timeout).await {
             Ok(PeerReply::Convergence(convergence)) => Ok(*convergence),
             Ok(_) => Err("it sent an unexpected reply".into()),
             Err(error) => Err(error.to_string()),

@@ -22,10 +22,10 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use a3_ports::{LeafContents, MergeLogging, StoreError};
+use a3_ports::{LeafContents, MergeLogging, PeerRequest, StoreError};
 use a3_protocol::repair::hashtree;
 use a3_protocol::topology::ring::Ring;
-use a3_types::{CompareDepth, Leaf, NodeNum, Slot, SlotSet, Span};
+use a3_types::{Leaf, NodeNum, Slot, SlotSet, Span};
 use tokio::time::{Instant, sleep};
 
 use super::task::{NewestRecords, RoundTask};
@@ -332,8 +332,14 @@ impl AntiEntropy {
 
     /// Asks a member when it last completed a scrub.
     pub(super) async fn fetch_last_scrub(&self, node: NodeNum) -> (NodeNum, Option<u64>) {
-        let convergence = self.fetch_convergence(node, node, CompareDepth::Chunks).await;
-        (node, convergence.ok().map(|convergence| convergence.scrubbed_ms).filter(|ms| *ms > 0))
+        let scrubbed_ms = if node == self.parts.me {
+            self.last_scrub_ms.load(Ordering::Relaxed)
+        } else {
+            let request = PeerRequest::report_last_scrub(node);
+            let reply = self.ask_peer(node, request, super::COMPARE_TIMEOUT).await;
+            reply.map_or(0, |reply| reply.scrubbed_ms)
+        };
+        (node, (scrubbed_ms > 0).then_some(scrubbed_ms))
     }
 
     async fn exchange_leaves(

@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+#[cfg(doc)]
+use a3_ports::PeerRequest;
 use a3_ports::{PeerError, PeerReply};
 use a3_protocol::repair::hashtree::{self, SlotSums};
 use a3_protocol::topology::ring::Ring;
@@ -115,8 +117,8 @@ impl AntiEntropy {
     }
 
     /// Compares this node with another member, for a peer that is building a convergence report.
-    /// A deep comparison with itself checks this node's rows against its own hashes, and restores
-    /// those that differ.
+    /// A request that names this node is [`PeerRequest::restore_rows`] or
+    /// [`PeerRequest::report_last_scrub`].
     ///
     /// # Errors
     /// Returns `Refused` with the reason why the comparison failed.
@@ -125,17 +127,25 @@ impl AntiEntropy {
         with: NodeNum,
         depth: CompareDepth,
     ) -> Result<PeerReply, PeerError> {
-        if with == self.parts.me && depth == CompareDepth::Deep {
-            let differing = self.search_and_restore().await;
-            let result = PairConvergence { differing, ..PairConvergence::default() };
-            return Ok(PeerReply::Convergence(Box::new(result)));
-        }
+        let result = if with != self.parts.me {
+            let comparison = self.compare_with_timeout(with, depth).await;
+            comparison.map_err(|error| PeerError::Refused(error.to_string()))?
+        } else if depth == CompareDepth::Deep {
+            self.handle_restore_rows().await
+        } else {
+            self.handle_report_last_scrub()
+        };
+        Ok(PeerReply::Convergence(Box::new(result)))
+    }
 
-        let convergence = self
-            .compare_with_timeout(with, depth)
-            .await
-            .map_err(|error| PeerError::Refused(error.to_string()))?;
-        Ok(PeerReply::Convergence(Box::new(convergence)))
+    async fn handle_restore_rows(&self) -> PairConvergence {
+        let restored = self.search_and_restore().await;
+        PairConvergence { differing: restored, ..PairConvergence::default() }
+    }
+
+    fn handle_report_last_scrub(&self) -> PairConvergence {
+        let scrubbed_ms = self.last_scrub_ms.load(Ordering::Relaxed);
+        PairConvergence { scrubbed_ms, ..PairConvergence::default() }
     }
 }
 
