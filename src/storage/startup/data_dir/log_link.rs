@@ -11,19 +11,55 @@
 //! leaves no link.
 
 use std::collections::BTreeMap;
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read as _};
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 use xxhash_rust::xxh3::xxh3_128;
 
+use super::{DataDir, WAL_LINK_FILE};
 use crate::database::connection::PAGE_BYTES;
+use crate::database::files::sync_directory;
 
+const NEW_WAL_LINK_FILE: &str = "a3.db-wal.link.new";
 /// The first field of a log, apart from its lowest bit, which gives the byte order of checksums.
 const LOG_MAGIC: u32 = 0x377f_0682;
 const LOG_HEADER_BYTES: usize = 32;
 const FRAME_HEADER_BYTES: usize = 24;
+
+impl DataDir {
+    /// Links the open database's log, if the file system supports that.
+    pub(super) fn create_log_link(&self) -> io::Result<()> {
+        match fs::hard_link(self.wal_path(), self.active_dir().join(WAL_LINK_FILE)) {
+            Ok(()) => sync_directory(&self.path),
+            Err(error) => {
+                tracing::info!(
+                    %error,
+                    "cannot create a hard link to the write-ahead log; after a crash, open the \
+                     database only with sqlite3 -readonly"
+                );
+                Ok(())
+            }
+        }
+    }
+
+    /// Points the link at a log that was replaced with its copy. If this start fails, the link must
+    /// still show what `sqlite3` adds and merges later. A link to any other log is left alone.
+    pub(in crate::startup) fn renew_log_link(&self) -> io::Result<()> {
+        let dir = self.active_dir();
+        let header = read_header(&self.wal_path());
+        if header.is_none() || header != read_header(&dir.join(WAL_LINK_FILE)) {
+            return Ok(());
+        }
+
+        self.remove(NEW_WAL_LINK_FILE)?;
+        fs::hard_link(self.wal_path(), dir.join(NEW_WAL_LINK_FILE))?;
+        fs::rename(dir.join(NEW_WAL_LINK_FILE), dir.join(WAL_LINK_FILE))?;
+        // If the log was rewritten in place, both names were the same file, and both still exist.
+        self.remove(NEW_WAL_LINK_FILE)
+    }
+}
 
 /// Returns a log's header, or `None` if it is unreadable or invalid. The header contains a random
 /// salt, so it identifies a log even after the directory has been copied.

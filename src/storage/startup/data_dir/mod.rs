@@ -20,7 +20,6 @@
 //!
 //! Invariants:
 //! - The identity is replaced atomically, by renaming a synced file over the old one.
-//! - The kernel releases the lock no matter how the process exits.
 //! - A database without an identity is rejected: its records belong to an unknown instance.
 //! - Without an operator's consent, an instance never starts if its database or log is lost or
 //!   damaged. It would forget its promises and its clock reservation, and issue timestamps twice.
@@ -29,28 +28,30 @@
 //! - Nothing is set aside until the members have admitted that new instance.
 //! - A log is never used with another database: it is set aside before a new database is created.
 
+mod archive;
 mod file_mark;
+mod lock;
 mod log_link;
+mod permissions;
 mod problem;
 mod secured;
 mod succession;
 
-use std::fs::{self, File, OpenOptions, Permissions, TryLockError};
+use std::fs::{self, File};
 use std::io::{self, Write};
-use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 use a3_ports::{Entropy, metrics};
 use a3_types::{Identity, InstanceId, NodeNum};
 use parking_lot::Mutex;
-use rustix::fs::Mode;
 use serde::{Deserialize, Serialize};
 
 use crate::database::files::{is_non_empty, sync_directory};
 use crate::{OpenError, disk_space};
+pub use archive::forget_cluster;
 pub(crate) use file_mark::FileMarkNote;
+use lock::DirectoryLock;
 pub use problem::{DatabaseProblem, accept_loss, can_restore_log, find_problem};
 pub(crate) use secured::CA_IDS_FILE;
 pub use secured::{ca_ids_path, is_secured, set_secured};
@@ -68,12 +69,10 @@ pub(crate) const LOCK_FILE: &str = "lock";
 const IDENTITY_FILE: &str = "identity";
 const WAL_FILE: &str = "a3.db-wal";
 const WAL_LINK_FILE: &str = "a3.db-wal.link";
-const NEW_WAL_LINK_FILE: &str = "a3.db-wal.link.new";
 const FILE_MARK_FILE: &str = "file-mark";
 const SHM_FILE: &str = "a3.db-shm";
 const SCRATCH_DIR: &str = "successor.tmp";
 const ACCEPT_LOSS_FILE: &str = "accept-loss";
-const ARCHIVED_DATABASE: &str = "a3.db.left";
 /// Exists while a backup is being restored into the directory.
 pub(crate) const RESTORE_MARKER_FILE: &str = "restoring";
 /// The temporary copy for a backup in progress. If a crash leaves it behind, startup deletes it.
@@ -154,28 +153,6 @@ pub fn read_identity(dir: &Path) -> Result<Option<Identity>, OpenError> {
     Ok(IdentityFile::read(dir)?.map(|file| file.identity))
 }
 
-/// Resets a former member's directory for use by a new node, and returns the old database's new
-/// path.
-///
-/// The database is renamed instead of deleted, because it may hold the only copy of data that the
-/// cluster has declared lost. The new identity keeps the members' addresses, so that the node does
-/// not bootstrap a separate cluster.
-///
-/// # Errors
-/// Fails if the directory is in use, or a file cannot be moved.
-pub fn forget_cluster(path: &Path, entropy: &dyn Entropy) -> Result<PathBuf, OpenError> {
-    let dir = DataDir::open(path)?;
-    let missing = || OpenError::Identity { path: dir.identity_path(), reason: "missing".into() };
-    let Identity { node, known_addresses, .. } = read_identity(path)?.ok_or_else(missing)?;
-
-    let io_error = |source| OpenError::Io { path: path.to_owned(), source };
-    // Move the database first, or the new instance could inherit the old data after a power loss.
-    let archive = dir.archive_database().map_err(io_error)?;
-    dir.save_identity(&Identity { known_addresses, ..new_identity(node, entropy) })
-        .map_err(io_error)?;
-    Ok(archive)
-}
-
 /// A directory that this process has locked. Dropping it releases the lock.
 #[derive(Debug)]
 pub(crate) struct DataDir {
@@ -183,24 +160,22 @@ pub(crate) struct DataDir {
     last_run: Mutex<LastRun>,
     /// Set if the real database is unusable. The process then works in the scratch directory.
     problem: OnceLock<DatabaseProblem>,
-    lock: File,
+    _lock: DirectoryLock,
 }
 
 impl Drop for DataDir {
     fn drop(&mut self) {
         // If this fails, the next start tries again.
         let _ = self.remove_scratch_dir();
-        // Unlock explicitly, because a newly forked child may still share the file descriptor.
-        let _ = self.lock.unlock();
     }
 }
 
 impl DataDir {
     /// Creates the directory if it is missing, and locks it. From then on, all files that this
-    /// process creates (some by SQLite) are private to its user, since they contain values.
+    /// process creates are private to its user.
     pub(crate) fn open(path: &Path) -> Result<Self, OpenError> {
         let io_error = |source| OpenError::Io { path: path.to_owned(), source };
-        rustix::process::umask(Mode::RWXG | Mode::RWXO);
+        permissions::restrict_new_files();
         fs::create_dir_all(path).map_err(io_error)?;
         for parent in path.canonicalize().map_err(io_error)?.ancestors().skip(1) {
             // Sync the parents, or a power failure could lose a new directory with all its data.
@@ -209,31 +184,15 @@ impl DataDir {
             let _ = sync_directory(parent);
         }
 
-        let lock_path = path.join(LOCK_FILE);
-        let mut lock = OpenOptions::new()
-            .create(true)
-            .truncate(false)
-            .write(true)
-            .open(&lock_path)
-            .map_err(io_error)?;
-        match lock.try_lock() {
-            Ok(()) => {}
-            Err(TryLockError::WouldBlock) => {
-                let holder = fs::read_to_string(&lock_path).unwrap_or_default().trim().to_owned();
-                return Err(OpenError::Locked { path: path.to_owned(), holder });
-            }
-            Err(TryLockError::Error(source)) => return Err(io_error(source)),
-        }
-
-        restrict_permissions(path);
+        let mut lock = DirectoryLock::acquire(path)?;
+        permissions::restrict_database_files(path);
         disk_space::release_spare_file(&path.join(DATABASE_FILE));
-        // The PID is only informational, so a full disk must not keep the node from starting.
-        let _ = lock.set_len(0).and_then(|()| writeln!(lock, "{}", std::process::id()));
+        lock.record_process_id();
         Ok(Self {
             path: path.to_owned(),
             last_run: Mutex::default(),
             problem: OnceLock::new(),
-            lock,
+            _lock: lock,
         })
     }
 
@@ -353,23 +312,6 @@ impl DataDir {
         Ok(IdentityFile { identity: new_identity(node, entropy), last_run: LastRun::default() })
     }
 
-    /// Durably renames the database to the first unused `a3.db.left` name, and returns that path.
-    fn archive_database(&self) -> io::Result<PathBuf> {
-        let exists = |name: &str| self.path.join(name).try_exists();
-        let mut name = ARCHIVED_DATABASE.to_owned();
-        let mut number = 1;
-        while exists(&name)? || exists(&format!("{name}-wal"))? {
-            number += 1;
-            name = format!("{ARCHIVED_DATABASE}-{number}");
-        }
-
-        for suffix in ["-shm", "-wal", ""] {
-            self.rename(&format!("{DATABASE_FILE}{suffix}"), &format!("{name}{suffix}"))?;
-        }
-        sync_directory(&self.path)?;
-        Ok(self.path.join(name))
-    }
-
     /// Renames a file in the directory, if it exists.
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         match fs::rename(self.path.join(from), self.path.join(to)) {
@@ -404,33 +346,7 @@ impl DataDir {
         self.save_identity(identity)?;
 
         // Link last, so that a link never exists while the identity records a clean shutdown.
-        match fs::hard_link(self.wal_path(), self.active_dir().join(WAL_LINK_FILE)) {
-            Ok(()) => sync_directory(&self.path),
-            Err(error) => {
-                tracing::info!(
-                    %error,
-                    "cannot create a hard link to the write-ahead log; after a crash, open the \
-                     database only with sqlite3 -readonly"
-                );
-                Ok(())
-            }
-        }
-    }
-
-    /// Points the link at a log that was replaced with its copy. If this start fails, the link must
-    /// still show what `sqlite3` adds and merges later. A link to any other log is left alone.
-    pub(super) fn renew_log_link(&self) -> io::Result<()> {
-        let dir = self.active_dir();
-        let header = log_link::read_header(&self.wal_path());
-        if header.is_none() || header != log_link::read_header(&dir.join(WAL_LINK_FILE)) {
-            return Ok(());
-        }
-
-        self.remove(NEW_WAL_LINK_FILE)?;
-        fs::hard_link(self.wal_path(), dir.join(NEW_WAL_LINK_FILE))?;
-        fs::rename(dir.join(NEW_WAL_LINK_FILE), dir.join(WAL_LINK_FILE))?;
-        // If the log was rewritten in place, both names were the same file, and both still exist.
-        self.remove(NEW_WAL_LINK_FILE)
+        self.create_log_link()
     }
 
     /// Records in the identity file that the database is closed. Unless it was fully
@@ -472,31 +388,6 @@ impl DataDir {
     fn identity_path(&self) -> PathBuf {
         self.path.join(IDENTITY_FILE)
     }
-}
-
-/// Makes the database files private to their owner. The first release left them readable by others,
-/// and SQLite copies the database's mode to each new log. Files owned by another user are left
-/// unchanged.
-fn restrict_permissions(dir: &Path) {
-    let Ok(entries) = fs::read_dir(dir) else { return };
-    for entry in entries.flatten() {
-        let is_database_file = entry.file_name().as_bytes().starts_with(DATABASE_FILE.as_bytes());
-        if is_database_file && let Err(error) = make_private(&entry) {
-            tracing::warn!(
-                file = %entry.path().display(), %error,
-                "cannot restrict the permissions of this file: other users of this machine may be \
-                 able to read it"
-            );
-        }
-    }
-}
-
-fn make_private(entry: &fs::DirEntry) -> io::Result<()> {
-    let mode = entry.metadata()?.permissions().mode();
-    if mode & 0o077 != 0 {
-        fs::set_permissions(entry.path(), Permissions::from_mode(mode & 0o700))?;
-    }
-    Ok(())
 }
 
 fn new_identity(node: NodeNum, entropy: &dyn Entropy) -> Identity {

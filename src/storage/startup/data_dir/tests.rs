@@ -1,5 +1,8 @@
 //! Starting from each state that a crash or a lost file can leave a data directory in.
 
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt as _;
+
 use a3_types::ClusterId;
 use uuid::Uuid;
 
