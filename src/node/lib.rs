@@ -44,7 +44,7 @@ use a3_ports::{
     Deliveries, Header, NodeState, PeerError, PeerHandler, PeerReply, PeerRequest, StoreError,
 };
 use a3_protocol::topology::bootstrap::JoinMode;
-use a3_types::{ClusterId, Identity, InstanceId, Level, NodeNum, Topology};
+use a3_types::{Announcement, ClusterId, Identity, InstanceId, Level, NodeNum, Topology};
 use futures_util::future::{BoxFuture, join3};
 use tokio::time::Instant;
 use tracing::Instrument as _;
@@ -344,6 +344,14 @@ impl Node {
     }
 }
 
+fn check_is_newcomer(from: &Header, newcomer: &Announcement) -> Result<(), PeerError> {
+    if (from.node, from.instance) == newcomer.node_instance() {
+        return Ok(());
+    }
+    let reason = "a node cannot request a replacement on behalf of another node";
+    Err(PeerError::Protocol(reason.into()))
+}
+
 fn to_peer_error(failure: kv::request::Failure) -> PeerError {
     PeerError::Refused(failure.kind.to_string())
 }
@@ -468,11 +476,7 @@ impl PeerHandler for Node {
                     self.consensus.handle_vote(epoch, ballot, proposal).await
                 }
                 PeerRequest::Replace { epoch, newcomer, succeeds } => {
-                    if (from.node, from.instance) != newcomer.node_instance() {
-                        let reason =
-                            "a node cannot request a replacement on behalf of another node";
-                        return Err(PeerError::Protocol(reason.into()));
-                    }
+                    check_is_newcomer(&from, &newcomer)?;
                     self.check_joined(Level::Linearizable).map_err(to_peer_error)?;
                     self.consensus.handle_join_request(epoch, newcomer, succeeds).await
                 }

@@ -32,6 +32,7 @@ const SEQUENCE_LENGTH_MAX: usize = 32;
 const BATCH_READ_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 #[derive(Clone, Debug)]
+#[expect(clippy::large_enum_variant, reason = "a box would cost each write an allocation")]
 pub enum BatchOperation {
     Get(Get),
     Write(Write),
