@@ -157,7 +157,7 @@ function figures(list, pairs) {
   follow(list, pairs, ([name]) => name, ([name]) => el("div", {}, el("dt", {}, name), el("dd", {})), (node, [, value]) => text(node.lastChild, value));
 }
 
-/** Extends the curves. It needs every snapshot, also while another view is open. @param {Snapshot} snapshot */
+/** Extends the curves. It needs every snapshot, even while another view is open. @param {Snapshot} snapshot */
 export function remember({ cluster }) {
   for (const member of cluster?.members ?? []) {
     const known = rates.get(member.id) ?? [];

@@ -108,9 +108,10 @@ pub(in crate::http) const TIMEOUT: ParameterKind<Duration> = ParameterKind::new(
 pub(in crate::http) const TICKET: ParameterKind<Hlc> = ParameterKind::new(
     "the A3-Ticket header of an earlier response",
     |text| {
-        let is_valid = text.len() == 16 && text.iter().all(u8::is_ascii_hexdigit);
-        let digits = str::from_utf8(text).ok().filter(|_| is_valid)?;
-        u64::from_str_radix(digits, 16).ok().map(Hlc)
+        if text.len() != 16 || !text.iter().all(u8::is_ascii_hexdigit) {
+            return None;
+        }
+        u64::from_str_radix(str::from_utf8(text).ok()?, 16).ok().map(Hlc)
     },
     || pattern_schema("^[0-9a-fA-F]{16}$"),
 );

@@ -68,7 +68,7 @@ impl Operation<'_> {
 
     /// Returns the value that was read or written, or `None` if the key has none.
     fn value(&self) -> Option<&str> {
-        self.response.value.as_deref().filter(|_| self.response.status != Some(404))
+        if self.response.status == Some(404) { None } else { self.response.value.as_deref() }
     }
 
     fn precedes(&self, other: &Self) -> bool {

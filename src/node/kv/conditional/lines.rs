@@ -158,7 +158,8 @@ impl Visit<'_> {
             sleep_until(due).await;
 
             let known_before = self.with_line(|line| line.newest_version());
-            let (key, deadline) = (self.key.clone(), in_a_while().into());
+            let key = self.key.clone();
+            let deadline = in_a_while().into();
             let get = Get { key, level: Level::Quorum, deadline, purpose: ReadPurpose::Range };
             let result = coordinator.read(get).await;
 
