@@ -212,13 +212,14 @@ class Lease:
         hedge_delay = HEDGE_DELAY
         if node is not None:
             wait = min(WAIT_MAX, WAIT_SHARE_OF_TTL * options.ttl, deadline - monotonic())
+            wait = max(wait, WAIT_MIN)  # A create that did not wait could jump the line.
             hedge_delay = wait + WAITER_HEDGE_DELAY
 
         request = requests.write(
             "PUT", options.key, {"if_absent": True}, options.holder, ttl=options.ttl
         )
         request.ticket = self._ticket
-        if deadline - monotonic() >= WAIT_MIN:
+        if options.wait >= WAIT_MIN:
             request.wait_until = monotonic() + wait
 
         try:

@@ -121,6 +121,15 @@ def test_lock_without_a_wait_does_not_stand_in_line(store: Store, key: str, crea
     assert {"wait" in query(request) for request in creates.sent} == {False}
 
 
+def test_waiter_does_not_jump_the_line_as_its_time_runs_out(store: Store, key: str, creates: Creates) -> None:
+    store.put(key, "another holder")
+
+    with pytest.raises(TimeoutError):
+        is_held(store, key, wait=0.099)
+
+    assert all(request.wait_until for request in creates.sent)
+
+
 def test_retry_after_a_lost_response_does_not_wait_for_its_own_lock(store: Store, key: str, creates: Creates) -> None:
     lost: list[Request] = []
 
