@@ -9,6 +9,7 @@ const { WAIT_MIN } = require("./transport.js");
 
 /** @import { Election, Lock } from "./shapes.js" */
 /** @import { Transport, Wait } from "./transport.js" */
+/** @import { Waiter } from "./waiters.js" */
 
 // How long `close()` waits for the work to stop, and then for the release, in seconds.
 const WORK_TIMEOUT = 0.7;
@@ -67,8 +68,10 @@ class Lease {
    * @param {{wait: number, survivesOutage?: boolean}} options
    */
   async run(work, { wait, survivesOutage = false }) {
+    const { waiters } = this.#transport;
+    const waiter = waiters.join(this.#key);
     try {
-      await this.#acquire(now() + wait, survivesOutage);
+      await this.#acquire(waiter, wait, survivesOutage).finally(() => waiters.leave(waiter));
       if (this.#ended.signal.aborted) throw closedError();
     } catch (error) {
       await this.close();
@@ -117,6 +120,10 @@ class Lease {
     );
   }
 
+  #timeoutError() {
+    return new DOMException(`another client has the lock "${this.#key}"`, "TimeoutError");
+  }
+
   #markLost() {
     this.#ended.abort();
     this.#lost.abort(this.#lostError());
@@ -161,16 +168,28 @@ class Lease {
 
   /**
    * @param {number} timeout
-   * @param {number} deadline
+   * @param {number} seconds How long the request may wait in line.
    */
-  async #create(timeout, deadline) {
+  async #create(timeout, seconds) {
     const ttl = this.#ttl;
     const request = rest.write("PUT", this.#key, { ifAbsent: true, ttl, value: this.#holder });
-    const seconds = Math.min(WAIT_MAX, WAIT_SHARE_OF_TTL * ttl, deadline - now());
+    const wait = { seconds, ticket: this.#ticket };
 
-    const response = await this.#write(request, timeout, { seconds, ticket: this.#ticket });
-    this.#ticket = response.headers["a3-ticket"] ?? this.#ticket;
-    return response;
+    try {
+      return await this.#write(request, timeout, wait);
+    } finally {
+      this.#ticket = wait.ticket;
+    }
+  }
+
+  /**
+   * Returns how long the next create waits in line. One that did not wait could jump the line.
+   * @param {Waiter} waiter
+   * @param {number} deadline
+   */
+  #nextWait({ hasPlace }, deadline) {
+    const seconds = Math.min(WAIT_MAX, WAIT_SHARE_OF_TTL * this.#ttl, deadline - now());
+    return hasPlace ? Math.max(seconds, WAIT_MIN) : WAIT_MIN;
   }
 
   /** @param {number} timeout */
@@ -184,13 +203,17 @@ class Lease {
   /**
    * Unless `survivesOutage` is set, the first request can fail like any other call. After that,
    * transient errors no longer interrupt the wait.
-   * @param {number} deadline
+   * @param {Waiter} waiter
+   * @param {number} wait
    * @param {boolean} survivesOutage
    */
-  async #acquire(deadline, survivesOutage) {
+  async #acquire(waiter, wait, survivesOutage) {
     const { signal } = this.#ended;
-    const defaultTimeout = this.#transport.timeout;
+    const { waiters, timeout: defaultTimeout } = this.#transport;
+    const deadline = now() + wait;
     let failures = 0;
+
+    if (!(await waiters.reachFront(waiter, deadline, signal))) throw this.#timeoutError();
 
     for (let attempt = 0; ; attempt++) {
       if (signal.aborted) throw closedError();
@@ -198,10 +221,13 @@ class Lease {
         ? Math.min(defaultTimeout, Math.max(deadline - now(), 2 * this.#transport.attemptTimeout))
         : defaultTimeout;
 
+      waiters.offerPlace(waiter);
+      const seconds = wait < WAIT_MIN ? 0 : this.#nextWait(waiter, deadline);
+
       const startedAt = now();
       let response;
       try {
-        if (!this.#version) response = await this.#create(timeout, deadline);
+        if (!this.#version) response = await this.#create(timeout, seconds);
         // Renew right away if the wait and retries have used up much of the TTL.
         if (this.#version && this.#remaining() < (this.#ttl * 2) / 3) await this.#renew(timeout);
         if (this.#remaining() > 0) return;
@@ -213,10 +239,9 @@ class Lease {
         );
       }
 
-      if (now() >= deadline)
-        throw new DOMException(`another client has the lock "${this.#key}"`, "TimeoutError");
+      if (now() >= deadline) throw this.#timeoutError();
 
-      if (response?.status === 409) {
+      if (response?.status === 409 && waiter.hasPlace) {
         // It is not our turn yet. The pause matters only if a stopping node has cut the wait short.
         failures = 0;
         await sleep(startedAt + WAIT_MIN - now(), signal);
@@ -259,7 +284,7 @@ class Lease {
     return !this.#ended.signal.aborted;
   }
 
-  /** Returns false if the lock was not ours any more. */
+  /** Returns false if the lock was taken from us before it expired. */
   async #release() {
     this.#ended.abort();
 
@@ -280,10 +305,12 @@ class Lease {
     try {
       if (this.#link !== transport.link) return false;
       if (this.#pending) this.#recordOutcome(await send(this.#pending.request));
-      if (!this.#version) return false;
-
-      const response = await send(rest.write("DELETE", this.#key, { ifMatch: this.#version }));
-      return response.status !== 412;
+      if (this.#version) {
+        const response = await send(rest.write("DELETE", this.#key, { ifMatch: this.#version }));
+        if (response.status !== 412) return true;
+      }
+      // A lock that has expired during a slow release was still held for all of the work.
+      return this.#remaining() <= 0;
     } catch {
       return true; // The lock will simply expire.
     }

@@ -3,12 +3,13 @@
 
 const { StoreError, closedError, setMessage, withOutcome } = require("./errors.js");
 const { Link } = require("./link.js");
-const { LONG_POLLS_MAX, TIMED_OUT } = require("./platform.js");
+const { TIMED_OUT } = require("./platform.js");
 const { writableClusters } = require("./redirects.js");
 const rest = require("./rest.js");
 const { Attempts, attemptTimeoutOf } = require("./retries.js");
 const { Semaphore } = require("./semaphore.js");
 const { startTimer, clearTimeout, now, onAbort, backoff, sleep } = require("./time.js");
+const { Waiters } = require("./waiters.js");
 
 /** @import { Attempt } from "./link.js" */
 /** @import { Follower, Redirect } from "./redirects.js" */
@@ -44,6 +45,7 @@ const PERMITS_MAX = 64;
 const LARGE_BODY_BYTES = 16 * 1024;
 
 class Transport {
+  waiters = new Waiters();
   #ownLink;
   /** @type {{follower: Follower, token?: string} | undefined} */
   #testFollower;
@@ -55,7 +57,6 @@ class Transport {
   #firstAttemptPermits = new Semaphore(PERMITS_MAX);
   #retryPermits = new Semaphore(PERMITS_MAX);
   #succeededAt = 0;
-  #longPollCount = 0;
   /** @type {Map<string, number>} */
   #quietUntil = new Map();
 
@@ -229,32 +230,43 @@ class Transport {
   }
 
   /**
-   * Sends a create that waits for its turn in the key's line. A retry does not wait, because an
-   * earlier attempt may have created the very value that it would wait for.
+   * Sends a create that waits for its turn in the key's line. A retry after an unknown outcome
+   * does not wait, because an earlier attempt may have created the value that it would wait for.
    * @param {Request} request
-   * @param {Wait} wait
+   * @param {Wait} wait Its ticket is updated from each response.
    * @param {SendOptions & {timeout: number}} sendOptions
    */
   async requestInLine(request, wait, sendOptions) {
     // The wait is part of an ordinary attempt, so an unresponsive node is noticed as soon as ever.
     const limit = attemptTimeoutOf(this.link.nodes, sendOptions.timeout, this.attemptTimeout);
     const seconds = Math.min(wait.seconds, limit / 2);
-    if (seconds < WAIT_MIN || this.#longPollCount >= LONG_POLLS_MAX)
-      return this.request(request, sendOptions);
+    if (seconds < WAIT_MIN) return this.request(request, sendOptions);
 
     const { path } = request;
-    const stopWaiting = () => (request.path = path);
-    request.path = rest.target(path, { wait: rest.duration(seconds), ticket: wait.ticket });
+    const waitEndsAt = now() + seconds;
+    /** @param {number} seconds */
+    const pathWithWait = (seconds) =>
+      rest.target(path, { wait: rest.duration(Math.max(seconds, WAIT_MIN)), ticket: wait.ticket });
 
-    this.#longPollCount++;
+    /** @param {Response} response */
+    function onResponse({ headers }) {
+      wait.ticket = headers["a3-ticket"] ?? wait.ticket;
+    }
+
+    function onRetry() {
+      const remaining = waitEndsAt - now();
+      const mayBeApplied = request.firstAttemptAt !== undefined;
+      request.path = remaining > 0 && !mayBeApplied ? pathWithWait(remaining) : path;
+    }
+
+    request.path = pathWithWait(seconds);
     try {
-      return await this.request(request, { ...sendOptions, onRetry: stopWaiting });
+      return await this.request(request, { ...sendOptions, onResponse, onRetry });
     } catch (error) {
       if (error instanceof StoreError) explainOldNode(error);
       throw error;
     } finally {
-      this.#longPollCount--;
-      stopWaiting();
+      request.path = path;
     }
   }
 

@@ -49,15 +49,20 @@ test("a wait is limited by the ttl, the attempt's timeout and the caller's wait"
   assert.equal(await waitOf({ wait: 0 }), undefined);
 });
 
-for (const status of [null, 503]) {
-  test(`the retry of a request that got ${status ?? "no response"} does not wait, and keeps the ticket`, async (t) => {
-    const [, failed, retry, next] = await createsOf(t, [409, status, 412, 201], {}, { attemptTimeout: 1 });
+test("the retry of a request that got no response does not wait, and keeps the ticket", async (t) => {
+  const [, failed, retry, next] = await createsOf(t, [409, null, 412, 201], {}, { attemptTimeout: 1 });
 
-    assert.equal(retry.id, failed.id);
-    assert.equal(retry.wait, undefined);
-    assert.equal(next.ticket, "ticket-1");
-  });
-}
+  assert.equal(retry.id, failed.id);
+  assert.equal(retry.wait, undefined);
+  assert.equal(next.ticket, "ticket-1");
+});
+
+test("the retry of a refused request stays in line, with the refusal's ticket", async (t) => {
+  const [, retry] = await createsOf(t, [503, 201]);
+
+  assert.ok(retry.wait);
+  assert.equal(retry.ticket, "ticket-1");
+});
 
 test("a create whose call has timed out is retried without a wait", async (t) => {
   const [, failed, retry] = await createsOf(t, [409, null, 201], {}, { timeout: 1 });
@@ -101,10 +106,59 @@ test("waiters beyond the client's limit do not delay a free lock", async (t) => 
 
   await store.lock("free", () => {});
 
-  assert.equal(requests.filter(({ wait }) => wait).length, 128);
+  assert.equal(requests.filter(({ wait }) => wait === "1500ms").length, 128);
   await store.close();
   await waiters;
 });
+
+test("waiters beyond the client's limit do not jump the line, and only the first of a key asks", async (t) => {
+  const { address, requests } = await fakeNode(t, [...Array(128).fill(null), 409, 409, 409]);
+  const store = connect(address, { timeout: 30, attemptTimeout: 30 });
+  const waiters = Promise.allSettled(numbered("busy", 128).map((key) => store.lock(key, () => {})));
+  await eventually(() => requests.length === 128);
+
+  const order = [];
+  const lock = (name, options) => store.lock("report", () => order.push(name), options);
+  const outcomes = await Promise.allSettled([lock("a"), lock("impatient", { wait: 0.06 }), lock("b"), lock("c")]);
+  const creates = requests.slice(128).filter(({ method }) => method === "PUT");
+  await store.close();
+  await waiters;
+
+  assert.deepEqual(creates.map(({ wait }) => wait), Array(6).fill("50ms"));
+  assert.deepEqual(creates.slice(1, 4).map(({ ticket }) => ticket), Array(3).fill("ticket-129"));
+  assert.deepEqual(order, ["a", "b", "c"]);
+  assert.equal(outcomes[1].reason.name, "TimeoutError");
+});
+
+test("closing a client ends the waiters beyond its limit, and frees its places", async (t) => {
+  const { address, requests } = await fakeNode(t, Array(129).fill(null));
+  const store = connect(address, { timeout: 30, attemptTimeout: 30 });
+  const waiters = Promise.allSettled(Array.from({ length: 200 }, () => store.lock("report", () => assert.fail())));
+  await eventually(() => requests.length >= 129);
+
+  await store.close();
+  const codes = (await waiters).map(({ reason }) => reason.code);
+  await store.lock("report", () => {});
+
+  assert.deepEqual(codes, Array(200).fill("closed"));
+  assert.equal(requests.findLast(({ method }) => method === "PUT").wait, "1500ms");
+});
+
+for (const hasExpired of [true, false]) {
+  test(`a lock that is gone at its release was ${hasExpired ? "not lost if it has expired meanwhile" : "lost"}`, async (t) => {
+    const realNow = Date.now;
+    const address = await serve(t, (request, response) => {
+      if (request.method === "PUT") return response.writeHead(201, { "A3-Version": "1-1-0" }).end();
+      if (hasExpired) t.mock.method(Date, "now", () => realNow() + 60_000);
+      response.writeHead(412, { "Content-Type": "application/problem+json" }).end(JSON.stringify({ code: CODES[412] }));
+    });
+
+    const result = connect(address, { timeout: 30 }).lock("report", () => "done", { ttl: 60 });
+
+    if (hasExpired) assert.equal(await result, "done");
+    else await assert.rejects(result, { code: "lock-lost" });
+  });
+}
 
 test("a node that does not know `wait` must be upgraded", async (t) => {
   const { address } = await fakeNode(t, [400], "unknown parameter `wait`");
