@@ -89,8 +89,10 @@ struct History<'a> {
 impl<'a> History<'a> {
     fn new(events: &'a [TimelineEvent], began_ms: u64) -> Self {
         let operation = |(response_index, response): (usize, &'a TimelineEvent)| {
-            let request_index =
-                response.follows.filter(|_| response.kind == EventKind::Response)?;
+            if response.kind != EventKind::Response {
+                return None;
+            }
+            let request_index = response.follows?;
             let request = events.get(request_index)?;
             Some(Operation {
                 request_index,
@@ -159,8 +161,9 @@ impl<'a> History<'a> {
 
     fn missing_for_lost_write(&self) -> String {
         let mut writes = self.writes().rev().filter(|write| write.is_by_learner);
-        let Some(second) = writes.next().filter(|_| !self.has_last_write_failed()) else {
-            return self.missing_write().to_owned();
+        let second = match writes.next() {
+            Some(second) if !self.has_last_write_failed() => second,
+            _ => return self.missing_write().to_owned(),
         };
 
         let missing = match writes.next() {

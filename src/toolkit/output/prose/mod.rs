@@ -136,9 +136,11 @@ fn read_nodes<'a>(events: &mut impl Iterator<Item = Event<'a>>, depth: usize) ->
 
     while let Some(event) = events.next() {
         match event {
-            Event::Start(tag) => match Markup::from_tag(tag).filter(|_| depth < DEPTH_MAX) {
-                Some(markup) => nodes.push(ProseNode::new(markup, read_nodes(events, depth + 1))),
-                None => ignored_tags += 1,
+            Event::Start(tag) => match Markup::from_tag(tag) {
+                Some(markup) if depth < DEPTH_MAX => {
+                    nodes.push(ProseNode::new(markup, read_nodes(events, depth + 1)))
+                }
+                _ => ignored_tags += 1,
             },
             Event::End(_) if ignored_tags > 0 => ignored_tags -= 1,
             Event::End(_) => break,
