@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use a3_types::{
-    Hlc, Key, Record, ReplicaRequest, ScanPage, ScanRequest, SlotSet, StorageHealth, Token,
+    Hlc, IdempotencyHistory, Key, Record, ReplicaRequest, ScanPage, ScanRequest, Slot, SlotSet,
+    StorageHealth, Token,
 };
 use futures_util::future::BoxFuture;
 use smallvec::SmallVec;
@@ -67,6 +68,10 @@ pub trait RecordStore: Send + Sync {
     fn scan(&self, scan: ScanRequest) -> StoreFuture<ScanPage>;
 
     fn changes(&self) -> Arc<ChangeLog>;
+
+    /// Returns the results that the key's register has accepted. They may not be chosen yet, and a
+    /// damaged register has none.
+    fn recent_results(&self, slot: Slot, key: Key) -> StoreFuture<IdempotencyHistory>;
 
     /// Deletes up to `limit` results whose idempotency keys have expired, and returns the count.
     fn expire_results(&self, now: Hlc, limit: usize) -> StoreFuture<u64>;

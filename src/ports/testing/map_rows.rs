@@ -8,9 +8,9 @@ use a3_protocol::listing::scan_rows;
 use a3_protocol::repair::purge::{self, RegisterRetention};
 use a3_protocol::replica::{self, HintDecision, WriteRule};
 use a3_types::{
-    DropRequest, DropResult, Floor, HashSum, Hlc, IdempotencyRecord, Key, Leaf, NodeNum, Record,
-    RecordInfo, Register, ResultId, ScanPage, ScanRequest, SealResult, Slot, SlotFloor, SlotSet,
-    SlotSurvey, StoredResult, Token, TokenSeed, Version,
+    DropRequest, DropResult, Floor, HashSum, Hlc, IdempotencyHistory, IdempotencyRecord, Key, Leaf,
+    NodeNum, Record, RecordInfo, Register, ResultId, ScanPage, ScanRequest, SealResult, Slot,
+    SlotFloor, SlotSet, SlotSurvey, StoredResult, Token, TokenSeed, Version,
 };
 
 use super::Rows;
@@ -415,6 +415,11 @@ impl Rows for MapRows {
                 *stored = result;
             }
         }
+    }
+
+    fn recent_results(&self, _: Slot, key: &Key) -> IdempotencyHistory {
+        let accepted = self.registers.get(key).and_then(|register| register.accepted.as_ref());
+        accepted.map(|accepted| accepted.recent.clone()).unwrap_or_default()
     }
 
     fn any_result_due(&self, now: Hlc) -> bool {

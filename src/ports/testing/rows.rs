@@ -4,9 +4,9 @@
 
 use a3_protocol::repair::purge::RegisterRetention;
 use a3_types::{
-    DropRequest, DropResult, Floor, HashSum, Hlc, Key, Leaf, NodeNum, Record, ResultId, ScanPage,
-    ScanRequest, SealResult, Slot, SlotFloor, SlotSet, SlotSurvey, StoredResult, Token, TokenSeed,
-    Version,
+    DropRequest, DropResult, Floor, HashSum, Hlc, IdempotencyHistory, Key, Leaf, NodeNum, Record,
+    ResultId, ScanPage, ScanRequest, SealResult, Slot, SlotFloor, SlotSet, SlotSurvey,
+    StoredResult, Token, TokenSeed, Version,
 };
 
 use crate::{
@@ -77,6 +77,9 @@ pub trait Rows: Send {
     fn results(&self, slot: Slot, after: Option<ResultId>, limit: usize) -> Vec<StoredResult>;
 
     fn merge_results(&mut self, slot: Slot, results: Vec<StoredResult>);
+
+    /// Returns the results in the accepted state of the key's register.
+    fn recent_results(&self, slot: Slot, key: &Key) -> IdempotencyHistory;
 
     /// Whether the stored result of any idempotent write has expired.
     fn any_result_due(&self, now: Hlc) -> bool;

@@ -6,9 +6,10 @@ use std::sync::Arc;
 use a3_protocol::access::{AccessList, ListedToken};
 use a3_protocol::repair::purge::RegisterRetention;
 use a3_types::{
-    AccessTokenId, DropRequest, DropResult, Floor, HashSum, Hlc, Identity, Key, KeyChange, Leaf,
-    LeafSet, NodeNum, Record, ResultId, ScanPage, ScanRequest, SealResult, Slot, SlotFloor,
-    SlotSet, SlotSurvey, StorageHealth, StoredResult, Token, TokenSeed, Topology, Version, Vote,
+    AccessTokenId, DropRequest, DropResult, Floor, HashSum, Hlc, IdempotencyHistory, Identity, Key,
+    KeyChange, Leaf, LeafSet, NodeNum, Record, ResultId, ScanPage, ScanRequest, SealResult, Slot,
+    SlotFloor, SlotSet, SlotSurvey, StorageHealth, StoredResult, Token, TokenSeed, Topology,
+    Version, Vote,
 };
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, ready};
@@ -73,6 +74,10 @@ impl<A: DiskAccess> RecordStore for ModelStore<A> {
 
     fn changes(&self) -> Arc<ChangeLog> {
         Arc::clone(self.change_log())
+    }
+
+    fn recent_results(&self, slot: Slot, key: Key) -> StoreFuture<IdempotencyHistory> {
+        self.read(|disk| disk.rows.recent_results(slot, &key))
     }
 
     fn expire_results(&self, now: Hlc, _: usize) -> StoreFuture<u64> {

@@ -6,7 +6,7 @@ use a3_ports::{
     Backup, BackupError, ChangeLog, NodeStateStore, RecordStore, ReplicaReply, ReplicaRequest,
     StoreError, StoreFuture, StoreTotals, Submission, Submissions,
 };
-use a3_types::{Hlc, Key, Record, ScanPage, ScanRequest, StorageHealth};
+use a3_types::{Hlc, IdempotencyHistory, Key, Record, ScanPage, ScanRequest, Slot, StorageHealth};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use smallvec::SmallVec;
@@ -20,6 +20,7 @@ use crate::index::result_log;
 use crate::metrics::read_error;
 use crate::query::scan;
 use crate::reader::{PointRead, reply_from_cache};
+use crate::tables::register;
 use crate::write_queue::{MutationJob, MutationReplyTo, dropped_row_count, submit_mutation};
 
 /// The capacity of the read queue. Excess requests are rejected as `Overloaded`.
@@ -100,6 +101,12 @@ impl RecordStore for SqliteStore {
 
     fn changes(&self) -> Arc<ChangeLog> {
         Arc::clone(&self.change_log)
+    }
+
+    fn recent_results(&self, slot: Slot, key: Key) -> StoreFuture<IdempotencyHistory> {
+        self.read_pool.read(move |conn, metrics| {
+            register::recent_results(conn, slot, &key).map_err(|error| read_error(metrics, error))
+        })
     }
 
     fn expire_results(&self, now: Hlc, limit: usize) -> StoreFuture<u64> {

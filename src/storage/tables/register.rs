@@ -208,6 +208,19 @@ pub(crate) fn promise_and_results(
     Ok(Some((promised_ballot, results)))
 }
 
+/// Returns the results in the register's accepted state, or none if the register is damaged.
+pub(crate) fn recent_results(
+    conn: &Connection,
+    slot: Slot,
+    key: &Key,
+) -> rusqlite::Result<IdempotencyHistory> {
+    match promise_and_results(conn, slot, key) {
+        Ok(Some((_, Some(results)))) => Ok(results),
+        Ok(_) | Err(RegisterReadError::Damaged(_)) => Ok(IdempotencyHistory::NONE),
+        Err(RegisterReadError::Sqlite(error)) => Err(error),
+    }
+}
+
 /// Deletes a key's register and its large value. The register must have been verified, because a
 /// damaged pointer could delete another key's value.
 pub(crate) fn remove(conn: &Connection, slot: Slot, key: &Key) -> rusqlite::Result<()> {

@@ -9,9 +9,9 @@ use a3_ports::{
 };
 use a3_protocol::repair::purge::RegisterRetention;
 use a3_types::{
-    DropRequest, DropResult, Floor, HashSum, Hlc, Key, Leaf, LeafSet, NodeNum, Record, ResultId,
-    ScanPage, ScanRequest, SealResult, Slot, SlotFloor, SlotSet, SlotSurvey, StoredResult, Token,
-    TokenSeed, Version,
+    DropRequest, DropResult, Floor, HashSum, Hlc, IdempotencyHistory, Key, Leaf, LeafSet, NodeNum,
+    Record, ResultId, ScanPage, ScanRequest, SealResult, Slot, SlotFloor, SlotSet, SlotSurvey,
+    StoredResult, Token, TokenSeed, Version,
 };
 
 use crate::engine::{BatchTime, Engine, Mutation, MutationOutcome, to_mutation};
@@ -22,6 +22,7 @@ use crate::query::scan;
 use crate::query::tombstones::{
     HintedSlotsScan, MaxTombstoneVersionScan, PurgeCandidateScan, SurveyScan, UnsettledRegisterScan,
 };
+use crate::tables::register;
 use a3_ports::testing::Rows;
 
 const INTACT: &str = "the test database should be intact";
@@ -188,6 +189,10 @@ impl Rows for SqlRows {
 
     fn merge_results(&mut self, slot: Slot, results: Vec<StoredResult>) {
         self.change(0, &[Mutation::Remember { slot, results }]);
+    }
+
+    fn recent_results(&self, slot: Slot, key: &Key) -> IdempotencyHistory {
+        register::recent_results(&self.engine.conn, slot, key).expect(INTACT)
     }
 
     fn any_result_due(&self, now: Hlc) -> bool {

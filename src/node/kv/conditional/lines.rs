@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use a3_ports::{CallKind, ReadPart, ReplicaReply, ReplicaRequest, Submission};
 use a3_protocol::register::line::{Line, Standing};
-use a3_types::{Key, Level, Place, Record};
+use a3_types::{IdempotencyId, Key, Level, Place, Record};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until, timeout};
@@ -23,6 +23,8 @@ const RETURN_TIME: Duration = Duration::from_millis(100);
 const LOCAL_READ_TIMEOUT: Duration = Duration::from_millis(100);
 /// How often a quorum is asked about a value, in case this node's copy has missed its deletion.
 const QUORUM_READ_INTERVAL: Duration = Duration::from_secs(1);
+/// How often all lines are searched for abandoned ones.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 struct SharedLine {
@@ -47,11 +49,18 @@ pub(crate) struct Lines {
     parts: NodeParts,
     started_at: Instant,
     by_key: Mutex<BTreeMap<Key, SharedLine>>,
+    next_sweep: Mutex<Instant>,
 }
 
 impl Lines {
     pub(super) fn new(parts: &NodeParts) -> Self {
-        Self { parts: parts.clone(), started_at: Instant::now(), by_key: Mutex::default() }
+        let now = Instant::now();
+        Self {
+            parts: parts.clone(),
+            started_at: now,
+            by_key: Mutex::default(),
+            next_sweep: Mutex::new(now),
+        }
     }
 
     /// Joins the key's line, or returns to it.
@@ -67,16 +76,37 @@ impl Lines {
     }
 
     /// Returns the turn if the create may be proposed now. Dropping it lets the next waiter in.
-    pub(super) async fn try_turn(&self, key: &Key, place: Place) -> Option<Visit<'_>> {
+    pub(super) async fn try_turn(
+        &self,
+        key: &Key,
+        place: Place,
+        idempotency: Option<IdempotencyId>,
+    ) -> Option<Visit<'_>> {
         let visit = self.enter(key, place);
         visit.read_local_copy().await;
         if visit.standing() == Standing::Turn {
             return Some(visit);
         }
 
+        // A retry would otherwise wait for the value that its first attempt has created.
+        if let Some(request) = idempotency
+            && self.has_result(key, request).await
+        {
+            return Some(visit);
+        }
+
         visit.keep_place();
         self.remove_abandoned_lines();
         None
+    }
+
+    /// Whether this node's register of the key has a result under the request's idempotency key.
+    async fn has_result(&self, key: &Key, request: IdempotencyId) -> bool {
+        let Some(ring) = self.parts.routing.ring() else { return false };
+
+        let read = self.parts.store.recent_results(ring.token(key).slot(), key.clone());
+        let Ok(Ok(results)) = timeout(LOCAL_READ_TIMEOUT, read).await else { return false };
+        results.entries().iter().any(|result| result.request.key == request.key)
     }
 
     /// Tells the key's line, if there is one, about a record.
@@ -89,6 +119,12 @@ impl Lines {
 
     /// A line normally ends with its last call, but not if a waiter is still expected then.
     fn remove_abandoned_lines(&self) {
+        let mut next_sweep = self.next_sweep.lock();
+        if Instant::now() < *next_sweep {
+            return;
+        }
+        *next_sweep = Instant::now() + SWEEP_INTERVAL;
+
         let now_ms = self.now_ms();
         let mut lines = self.by_key.lock();
         lines.retain(|_, shared| !shared.calls.is_empty() || shared.line.remove_absent(now_ms));
