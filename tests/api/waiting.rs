@@ -1,6 +1,6 @@
 //! Creates with `wait`: their tickets, their limits, and clients that leave.
 
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -70,8 +70,38 @@ async fn waiters_beyond_the_limit_are_refused_and_hold_up_no_other_request() {
         waiters.spawn(async move { create(&node, "wait=60s", "waiter").await });
     }
 
-    waiters.join_next().await.unwrap().unwrap().problem(503, "overloaded");
+    let refused = waiters.join_next().await.unwrap().unwrap();
+    refused.problem(503, "overloaded");
+    assert!(refused.header("a3-ticket").is_some());
     assert_eq!(cluster.at(1).put("/kv/other", "x").await.status, 201);
+}
+
+#[tokio::test]
+async fn retry_gets_its_result_instead_of_waiting_for_its_own_lock() {
+    let cluster = Cluster::new_of_three().await;
+    let path = "/kv/lock?wait=200ms";
+    let headers = [ABSENT[0], ("idempotency-key", "first")];
+    let first = cluster.at(1).request("PUT", path, &headers, "holder").await;
+
+    for number in 1..=3 {
+        let retry = cluster.at(number).request("PUT", path, &headers, "holder").await;
+        assert_eq!((retry.status, retry.header("etag")), (first.status, first.header("etag")));
+    }
+
+    let headers = [ABSENT[0], ("idempotency-key", "second")];
+    cluster.at(1).request("PUT", path, &headers, "holder").await.problem(409, "no-turn");
+}
+
+#[tokio::test]
+async fn wait_ends_at_the_deadline_of_its_client() {
+    let cluster = single_node_with_lock(Setup::default()).await;
+    let node = cluster.at(1);
+    let deadline = (UNIX_EPOCH.elapsed().unwrap().as_millis() + 2_000).to_string();
+    let headers = [ABSENT[0], ("a3-deadline", &deadline)];
+
+    let waiter = node.request("PUT", "/kv/lock?wait=60s", &headers, "second");
+
+    timeout(Duration::from_secs(30), waiter).await.unwrap().problem(409, "no-turn");
 }
 
 #[tokio::test]

@@ -26,7 +26,7 @@ use crate::http::response::budget::estimated_json_bytes;
 use crate::http::response::failure::failure_problem;
 use crate::http::response::operation::FailedOperation;
 use crate::http::response::wait::Wait;
-use crate::http::server::access::LongPollResponse;
+use crate::http::server::access::{LongPollResponse, WaitedResponse};
 use crate::http::{ApiState, response};
 
 pub(super) async fn read_value(
@@ -80,6 +80,7 @@ pub(super) async fn read_value(
     response = memory.attach_to(response).await;
     if params.wait.is_some() {
         response.extensions_mut().insert(LongPollResponse);
+        response.extensions_mut().insert(WaitedResponse);
     }
     Ok(response)
 }

@@ -22,6 +22,7 @@ use crate::http::request::deadline::client_deadline;
 use crate::http::request::permit::RequestPermit;
 use crate::http::request::sender::TokenHolder;
 use crate::http::request::shares::Requester;
+use crate::http::server::access::WaitedResponse;
 
 /// Keeps a create from spinning if its proposer has no line yet, as during an upgrade.
 const PAUSE_AFTER_REJECTION: Duration = Duration::from_millis(50);
@@ -67,10 +68,14 @@ impl Waiting {
         parts: &'a Parts,
         mut put: ConditionalPut,
         timeout: Option<Duration>,
-    ) -> WaitingCreate<'a> {
+    ) -> Result<WaitingCreate<'a>, Problem> {
+        // A turn after the client's deadline would be of no use.
+        let until = client_deadline(&api.node, &parts.headers, self.until)?;
+        let until = until.unwrap_or(self.until);
+
         let place = api.node.place_in_line(self.ticket, put.idempotency);
         put.condition.place = Some(place);
-        WaitingCreate { api, parts, put, place, until: self.until, timeout, long_poll: None }
+        Ok(WaitingCreate { api, parts, put, place, until, timeout, long_poll: None })
     }
 }
 
@@ -160,9 +165,13 @@ impl WaitingCreate<'_> {
     }
 }
 
-/// Gives the client the ticket with which it can keep its place.
-pub(super) fn add_ticket(response: &mut Response, place: Place) {
-    if let Ok(ticket) = HeaderValue::try_from(format!("{:016x}", place.ticket.0)) {
+/// Gives a client whose create has failed the ticket with which it can keep its place.
+pub(super) fn finish_response(mut response: Response, place: Place) -> Response {
+    response.extensions_mut().insert(WaitedResponse);
+    if !response.status().is_success()
+        && let Ok(ticket) = HeaderValue::try_from(format!("{:016x}", place.ticket.0))
+    {
         response.headers_mut().insert("a3-ticket", ticket);
     }
+    response
 }

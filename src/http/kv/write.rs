@@ -13,13 +13,13 @@ use a3_types::limits::SMALL_VALUE_BYTES_MAX;
 use a3_types::{Key, Level, PrefixRules, Record, Ttl, Update, UpdateError};
 use axum::http::Method;
 use axum::http::request::Parts;
-use axum::response::Response;
+use axum::response::{IntoResponse, Response};
 
 use super::admission::admit;
 use super::read::look_up;
 use super::recording::RecordedOperation;
 use super::timeout::{Scope, default_timeout};
-use super::waiting::{Waiting, add_ticket};
+use super::waiting::{Waiting, finish_response};
 use super::write_kind::WriteKind;
 use crate::http::problem::Problem;
 use crate::http::request::conditions::{WriteConditions, prefers_representation};
@@ -74,29 +74,29 @@ impl WriteRequest<'_> {
         let mut place = None;
         let result = match (write, waiting) {
             (Write::Conditional(put), Some(waiting)) => {
-                let create = waiting.line_up(api, parts, put, timeout);
-                place = Some(create.place);
-                Box::pin(create.run(permit)).await?
+                let create = waiting.line_up(api, parts, put, timeout)?;
+                let own_place = *place.insert(create.place);
+                match Box::pin(create.run(permit)).await {
+                    Ok(result) => result,
+                    Err(problem) => return Ok(finish_response(problem.into_response(), own_place)),
+                }
             }
             // Pin the future here, so that `Permit::run` holds a reference to it instead of a large
             // copy.
             (write, _) => permit.run(pin!(execute_write(api, write))).await,
         };
 
-        match result {
-            Ok(receipt) => Ok(response::receipt_response(
-                kind.status(&receipt),
-                &key,
-                &receipt,
-                kind.message(),
-            )),
+        let response = match result {
+            Ok(receipt) => {
+                response::receipt_response(kind.status(&receipt), &key, &receipt, kind.message())
+            }
             Err(failure) if kind.is_touch_of_missing_key(&failure) => {
-                Err(response::no_value_problem(&key, None))
+                return Err(response::no_value_problem(&key, None));
             }
             Err(Failure {
                 kind: FailureKind::Unfit { error: UpdateError::NotJson, expires_at_ms },
                 ..
-            }) if needs_object => Ok(response::not_an_object_response(expires_at_ms)),
+            }) if needs_object => response::not_an_object_response(expires_at_ms),
             Err(mut failure) => {
                 let wait = Wait::before(&failure, applied_timeout, &api.node);
                 let mut memory = ResponseMemory::default();
@@ -105,13 +105,14 @@ impl WriteRequest<'_> {
                         Box::pin(include_current_value(api, &client, &key, &mut failure)).await;
                 }
 
-                let mut response =
+                let response =
                     response::failed_write_response(&parts.headers, failure, &wait, started_at_ms);
-                if let Some(place) = place {
-                    add_ticket(&mut response, place);
-                }
-                Ok(memory.attach_to(response).await)
+                memory.attach_to(response).await
             }
+        };
+        match place {
+            Some(place) => Ok(finish_response(response, place)),
+            None => Ok(response),
         }
     }
 

@@ -276,7 +276,7 @@ impl AccessCheck {
         let is_long_poll = response.extensions().get::<LongPollResponse>().is_some();
         if is_long_poll && let Err(reason) = self.node.access().check(&holder.0) {
             let mut response = holder.rejection_problem(reason).into_response();
-            response.extensions_mut().insert(LongPollResponse);
+            response.extensions_mut().insert(WaitedResponse);
             return response;
         }
 
@@ -352,7 +352,11 @@ impl HttpBody for TokenCheckedBody {
 #[derive(Clone, Copy, Debug)]
 pub(in crate::http) struct PartlyForbiddenBatch;
 
-/// Marks the response to a long poll, which is excluded from latency metrics.
+/// Marks the response to a request that has asked to wait, which is excluded from latency metrics.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::http) struct WaitedResponse;
+
+/// Marks the response to a long poll, which is withheld if the token has ended in the meantime.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::http) struct LongPollResponse;
 

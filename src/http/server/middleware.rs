@@ -26,7 +26,7 @@ use futures_util::FutureExt;
 use tokio::time::Instant;
 use tracing::Instrument;
 
-use super::access::{AccessCheck, LongPollResponse};
+use super::access::{AccessCheck, WaitedResponse};
 use super::audit::AuditLog;
 use super::cluster_id::ClusterMatch;
 use super::hosts::{HostAllowlist, check_host, request_authority};
@@ -321,8 +321,8 @@ pub(in crate::http) async fn handle<F: Future<Output = Response>>(
     context.add_ids(&mut response);
 
     // A long poll is slow on purpose, and would distort the latency histogram.
-    let is_long_poll = response.extensions().get::<LongPollResponse>().is_some();
-    let latency = (!is_long_poll).then(|| started_at.elapsed());
+    let has_waited = response.extensions().get::<WaitedResponse>().is_some();
+    let latency = (!has_waited).then(|| started_at.elapsed());
     middleware.metrics.on_response(&method, response.status(), latency);
     response
 }
