@@ -161,6 +161,8 @@ class AsyncIo:
             connector = Connector(0 if is_lasting else CONNECTIONS_MAX)
             self.sessions[owner] = aiohttp.ClientSession(
                 connector=connector,
+                # Compressing a large response takes a node longer than sending it as it is.
+                headers={"Accept-Encoding": "identity"},
                 cookie_jar=aiohttp.DummyCookieJar(),
                 timeout=aiohttp.ClientTimeout(),
                 middlewares=[connector.send_once],

@@ -29,9 +29,14 @@ WAIT_MAX = 1.5
 WAIT_SHARE_OF_TTL = 0.2
 # How long after the end of such a wait its request is hedged.
 WAITER_HEDGE_DELAY = 1
+# How many of a client's waiters for one lock stand in line at the nodes. The requests of a thousand
+# would keep an event loop too busy to use their turns, so the others queue in the client.
+WAITERS_IN_LINE_MAX = 128
 
 # Every lease in this process, tracked from its first request until it is released.
 _leases: set["Lease"] = set()
+# For each client and lock, a signal for each waiter in order of arrival, set when its wait ends.
+_waiters: dict[tuple[Transport, str], list[Signal]] = {}
 
 
 class Expiry(NamedTuple):
@@ -152,9 +157,26 @@ class Lease:
         cluster has responded, transient errors no longer interrupt the wait.
         """
         _leases.add(self)
+        deadline = monotonic() + self.options.wait
+        line = (self.transport, self.options.key)
+        waiters = _waiters.setdefault(line, [])
+        has_left = Signal()
+        waiters.append(has_left)
+
+        try:
+            ahead = waiters[:-WAITERS_IN_LINE_MAX]
+            if ahead:
+                await self.io.wait(ahead[-1], self.ended, timeout=self.options.wait)
+            return await self._wait_in_line(deadline, survives_outage=survives_outage)
+        finally:
+            has_left.set()
+            waiters.remove(has_left)
+            if not waiters:
+                _waiters.pop(line, None)
+
+    async def _wait_in_line(self, deadline: float, *, survives_outage: bool) -> Lock:
         options = self.options
         timeout = self.transport.settings.timeout
-        deadline = monotonic() + options.wait
         failure: StoreError | None = None
         attempt_timeout = timeout
         node = None

@@ -179,7 +179,7 @@ class Watch:
             "GET",
             path,
             None,
-            {"Accept": "text/event-stream", "Accept-Encoding": "identity"},
+            {"Accept": "text/event-stream"},
             is_stream=True,
         )
 

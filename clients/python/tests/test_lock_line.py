@@ -84,6 +84,26 @@ def test_workers_that_retake_a_lock_are_served_in_turn(healthy: Cluster, connect
     assert len(full_rounds) > len(rounds) / 2, turns
 
 
+def test_waiters_beyond_the_limit_queue_in_their_client(store: Store, key: str, creates: Creates, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("a3_store._locks.WAITERS_IN_LINE_MAX", 2)
+    turns: list[int] = []
+
+    def work(worker: int) -> None:
+        with store.lock(key, wait=60):
+            turns.append(worker)
+
+    with ThreadPoolExecutor(6) as pool:
+        with store.lock(key):
+            jobs = [pool.submit(work, worker) for worker in range(6)]
+            until(lambda: len(creates.ticketed()) >= 6)
+            tickets = {query(request)["ticket"] for request in creates.ticketed()}
+        for job in jobs:
+            job.result()
+
+    assert len(tickets) == 2
+    assert sorted(turns) == list(range(6))
+
+
 def test_waiter_keeps_its_ticket_for_longer_than_its_ttl(store: Store, key: str, creates: Creates) -> None:
     store.put(key, "another holder")
 
