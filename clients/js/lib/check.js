@@ -74,6 +74,7 @@ const RULES = {
   ifMatch: VERSION,
   failFast: BOOLEAN,
   cancelOnClose: BOOLEAN,
+  fromNow: BOOLEAN,
   ifAbsent: BOOLEAN,
   ifExists: BOOLEAN,
   amount: INTEGER,

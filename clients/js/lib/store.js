@@ -346,6 +346,20 @@ class Store {
   }
 
   /**
+   * Deletes the values of those keys that have one. It is not atomic: after an error, some values
+   * may be deleted.
+   * @param {Iterable<string>} keys
+   * @param {Level & Receipts} options
+   */
+  async deleteMany(keys, options = {}) {
+    check.options(options, ["consistency", "onReceipt"]);
+    const validKeys = new Set(check.list("keys", keys).map(check.batchKey));
+
+    const operations = Array.from(validKeys, (key) => ({ op: "delete", key }));
+    await this.#writeMany(operations, options);
+  }
+
+  /**
    * Deletes the keys that begin with the prefix, and returns how many there were. The keys are
    * always listed at `quorum`, whatever the level of the deletes.
    * @param {string} prefix
@@ -359,8 +373,7 @@ class Store {
     let count = 0;
     try {
       for await (const items of pages(this.#transport, prefix, {})) {
-        const operations = items.map((item) => ({ op: "delete", key: keyOf(item) }));
-        await repeatIfOvertaken(() => this.#writeMany(operations, options));
+        await repeatIfOvertaken(() => this.deleteMany(items.map(keyOf), options));
         count += items.length;
       }
     } catch (error) {
@@ -438,20 +451,23 @@ class Store {
    *
    * Given the `cursor` of an earlier change, it yields only the changes since then. If it cannot,
    * it throws a `StoreError` with the code `watch-gone`.
+   *
+   * With `fromNow`, it skips the current keys, and yields `synced` as soon as it is open. If it
+   * misses events, it throws the same error.
    * @param {string} prefix
-   * @param {Level & Optional<{cursor: string, signal: AbortSignal}>} options The signal ends the
-   *   watch.
+   * @param {Level & Optional<{cursor: string, fromNow: boolean, signal: AbortSignal}>} options The
+   *   signal ends the watch.
    * @returns {AsyncGenerator<Change>}
    */
   watch(prefix = "", options = {}) {
-    const { cursor, signal } = checkWatch(prefix, options, "cursor", "signal");
+    const { cursor, fromNow, signal } = checkWatch(prefix, options, "cursor", "fromNow", "signal");
     const watch = this.#watch(prefix);
 
     return (
       /** @returns {AsyncGenerator<Change>} */ async function* () {
         const unlisten = onAbort(signal, () => watch.close());
         try {
-          for await (const found of watch.changes(cursor || undefined)) {
+          for await (const found of watch.changes(cursor || undefined, fromNow)) {
             if (watch.signal.aborted) return;
             yield changeOf(found, watch.cursor);
           }

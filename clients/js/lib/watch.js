@@ -42,8 +42,9 @@ class Watch {
   #freshUntil = 0;
   /** All events up to this cursor have been reported. @type {string | undefined} */
   cursor;
-  /** Whether the watch continues another one, whose keys it does not know. */
+  /** Whether the watch continues from a cursor, and does not know the keys before it. */
   #isResumed = false;
+  #isFromNow = false;
 
   /**
    * @param {Transport} transport
@@ -83,9 +84,11 @@ class Watch {
   /**
    * Once it has yielded `synced` or has resumed, it retries without a timeout.
    * @param {string} [cursor] Where to resume.
+   * @param {boolean} fromNow Whether to yield `synced` without listing the keys.
    * @returns {AsyncGenerator<ReadResult | "synced">}
    */
-  async *changes(cursor) {
+  async *changes(cursor, fromNow = false) {
+    this.#isFromNow = fromNow;
     for (let wasRedirected = false; !this.signal.aborted; wasRedirected = true) {
       this.cursor = wasRedirected ? undefined : cursor;
       this.#isResumed = this.cursor !== undefined;
@@ -105,6 +108,7 @@ class Watch {
     /** @type {SendOptions} */
     const sendOptions = { signal, onResponse: ({ node }) => (sendOptions.firstNode = node) };
     this.#sendOptions = sendOptions;
+    let isOpening = this.#isFromNow;
 
     for (let attempt = 0; !signal.aborted; await backoff(attempt++, signal)) {
       let streamNode = (sendOptions.firstNode ??= nodes.defaultNode);
@@ -116,7 +120,15 @@ class Watch {
           hasSynced ||= this.#isResumed;
           if (!events.length) continue;
 
-          if (!isSynced) {
+          if (isOpening) {
+            // Without a cursor, a reconnect would hide a gap.
+            this.cursor ??= events.find(({ id }) => id)?.id;
+            if (this.cursor === undefined) continue;
+
+            isOpening = false;
+            isSynced = hasSynced = this.#isResumed = true;
+            yield "synced";
+          } else if (!isSynced) {
             // List only once the stream is open, so that it reports any change the listing misses.
             yield* this.#list();
             isSynced = hasSynced = true;

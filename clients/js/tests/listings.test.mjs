@@ -1,4 +1,4 @@
-// Listings that start after a key. Run it beside `a3 dev`.
+// Ranges of keys: listing them, and deleting them. Run it beside `a3 dev`.
 
 import assert from "node:assert/strict";
 import test from "node:test";
@@ -29,4 +29,25 @@ test("`after` may be any text", async () => {
   assert.deepEqual(await keysAfter("!"), keys);
   assert.deepEqual(await keysAfter("~"), []);
   assert.throws(() => store.keys("jobs/", { after: 1 }), /after must be text/);
+});
+
+test("deleteMany deletes only the given keys", async () => {
+  const [kept, ...deleted] = numbered("many/\udcff", 1002);
+  await putKeys([kept, ...deleted]);
+  const receipts = [];
+
+  await store.deleteMany([]);
+  await store.deleteMany([...deleted, deleted[0], "many/absent"], { onReceipt: (receipt) => receipts.push(receipt) });
+
+  assert.deepEqual(await collect(store.keys("many/")), [kept]);
+  assert.equal(receipts.length, deleted.length + 1);
+});
+
+test("deleteMany checks all keys first", async () => {
+  await store.put("checked", "value");
+
+  await assert.rejects(store.deleteMany("checked"), /must be an array/);
+  await assert.rejects(store.deleteMany(["checked", "k".repeat(1025)]), /1024 bytes/);
+
+  assert.ok(await store.exists("checked"));
 });

@@ -5,7 +5,7 @@ import { randomUUID } from "node:crypto";
 import test from "node:test";
 import { connect } from "a3-store";
 import { testCluster } from "a3-store/testing";
-import { eventually, numbered } from "./helpers.mjs";
+import { eventually, numbered, serve } from "./helpers.mjs";
 
 const TIMEOUT = { timeout: 60_000 };
 
@@ -96,4 +96,52 @@ test("a cursor that cannot be resumed throws", TIMEOUT, async (t) => {
   const { cursor } = await find(other.connect().watch(), ({ kind }) => kind === "synced");
 
   await assert.rejects(store.watch("", { cursor }).next(), { code: "watch-gone" });
+});
+
+test("a watch from now skips the existing keys", TIMEOUT, async (t) => {
+  const { store, prefix } = open(t);
+  await store.putMany(["deleted", "same"].map((name) => [prefix + name, "old"]));
+  const watch = store.watch(prefix, { fromNow: true });
+  const [synced] = await take(watch, 1);
+
+  await store.delete(`${prefix}deleted`);
+  const [deleted] = await take(watch, 1);
+  await store.put(`${prefix}new`, "new");
+  const [added] = await take(watch, 1);
+
+  assert.equal(synced.kind, "synced");
+  assert.deepEqual([deleted.kind, deleted.key], ["delete", `${prefix}deleted`]);
+  assert.deepEqual([added.key, added.text()], [`${prefix}new`, "new"]);
+
+  const [first, ...replayed] = await take(store.watch(prefix, { cursor: synced.cursor, fromNow: true }), 3);
+  assert.equal(first.kind, "synced");
+  assert.deepEqual(replayed.map(({ key }) => key).sort(), [deleted.key, added.key]);
+});
+
+/** Returns a client of a node that ends each stream after these events, and the paths of its requests. */
+async function nodeThatStreams(t, events) {
+  const paths = [];
+  const address = await serve(t, ({ url }, response) => {
+    paths.push(url);
+    response.writeHead(200, { "Content-Type": "text/event-stream" });
+    response.end(url.includes("cursor=") ? "event: gone\ndata: {}\n\n" : events);
+  });
+  const store = connect(address);
+  t.after(() => store.close());
+  return { store, paths };
+}
+
+test("a watch from now throws at a gap", TIMEOUT, async (t) => {
+  const { store, paths } = await nodeThatStreams(t, "event: cursor\ndata: {}\nid: first\n\n");
+  const watch = store.watch("", { fromNow: true });
+
+  assert.equal((await watch.next()).value.kind, "synced");
+  await assert.rejects(watch.next(), { code: "watch-gone" });
+  assert.deepEqual(paths, ["/watch", "/watch?cursor=first"]);
+});
+
+test("a watch from now is not open without a cursor", TIMEOUT, async (t) => {
+  const { store } = await nodeThatStreams(t, "event: cursor\ndata: {}\n\n");
+
+  await assert.rejects(store.watch("", { fromNow: true }).next(), /received no events/);
 });

@@ -82,7 +82,12 @@ class AsyncStore(Calls):
         return _flatten(Listing(self._transport, prefix, limit, consistency, after=after).keys)
 
     def watch(
-        self, prefix: str = "", *, cursor: str | None = None, consistency: Consistency | None = None
+        self,
+        prefix: str = "",
+        *,
+        cursor: str | None = None,
+        from_now: bool = False,
+        consistency: Consistency | None = None,
     ) -> AsyncGenerator[Change, None]:
         """Yields the current keys, `synced`, and then the changes.
 
@@ -90,8 +95,11 @@ class AsyncStore(Calls):
 
         Given the `cursor` of an earlier change, it yields only the changes since then. If it
         cannot, it raises a `StoreError` with the code `watch-gone`.
+
+        With `from_now`, it skips the current keys, and yields `synced` as soon as it is open. If it
+        misses events, it raises the same error.
         """
-        watch = Watch(self._transport, prefix, consistency, cursor)
+        watch = Watch(self._transport, prefix, consistency, cursor, from_now=from_now)
         return _flatten(watch.changes, watch.stop)
 
     def lock(

@@ -318,6 +318,25 @@ class Calls:
             raise
         return {key: versions[key] for key in values}
 
+    async def delete_many(
+        self,
+        keys: Iterable[str],
+        *,
+        consistency: Consistency | None = None,
+        on_receipt: Callback = None,
+    ) -> None:
+        """Deletes the values of those keys that have one.
+
+        This is not atomic: after an error, some of the values may be deleted.
+        """
+        if isinstance(keys, str):
+            raise TypeError("delete_many needs a list of keys, not a str")
+        level = self._level(consistency)
+        requests.check_callback("on_receipt", on_receipt)
+
+        operations = {key: _batches.operation("delete", key) for key in keys}
+        await self._write_many(operations, level, on_receipt)
+
     async def delete_prefix(
         self, prefix: str, *, consistency: Consistency | None = None, on_receipt: Callback = None
     ) -> int:
@@ -334,7 +353,7 @@ class Calls:
         count = 0
         try:
             while (keys := await listing.keys()) is not None:
-                await self._delete_many(keys, level, on_receipt)
+                await self._purge(keys, level, on_receipt)
                 count += len(keys)
         except StoreError as error:
             set_outcome(error, may_be_applied=error.may_be_applied or count > 0)
@@ -378,11 +397,13 @@ class Calls:
         self._transport.warn_if_two_copies(receipt)
         return receipt
 
-    async def _delete_many(
-        self, keys: Iterable[str], level: Consistency | None, on_receipt: Callback = None
+    async def _purge(
+        self, keys: list[str], level: Consistency | None, on_receipt: Callback = None
     ) -> None:
-        operations = {key: _batches.operation("delete", key) for key in keys}
-        await repeat_if_overtaken(lambda: self._write_many(operations, level, on_receipt))
+        """Deletes the keys, even if that undoes an update on top of a failed attempt."""
+        await repeat_if_overtaken(
+            lambda: self.delete_many(keys, consistency=level, on_receipt=on_receipt)
+        )
 
     async def _write_many(
         self, operations: dict[str, Json], level: Consistency | None, on_receipt: Callback

@@ -76,10 +76,13 @@ class Watch:
         prefix: str,
         level: Consistency | None = None,
         cursor: str | None = None,
+        *,
+        from_now: bool = False,
     ) -> None:
         check_type("the prefix", prefix, str)
         if cursor is not None:
             check_type("cursor", cursor, str)
+        check_type("from_now", from_now, bool)
         check_level(level, WATCH_LEVELS)
 
         self.transport = transport
@@ -95,7 +98,10 @@ class Watch:
         self._pending_events: dict[str, PendingEvent] = {}
         self._cursor = cursor or None
         self._is_resumed = bool(cursor)
-        """Whether the watch continues another one, whose keys it does not know."""
+        """Whether the watch continues from a cursor, and does not know the keys before it."""
+        self._from_now = from_now
+        self._is_opening = from_now
+        """Whether a watch that lists no keys has yet to report `synced`."""
         self._has_synced = False
 
         # The current connection.
@@ -149,11 +155,15 @@ class Watch:
                 self.routes = self.transport.routes
                 self._cursor = None
                 self._is_resumed = False
+                self._is_opening = self._from_now
+                self._pending_events = {}
                 self._failures = 0
 
             try:
                 if not self._stream:
                     await self._connect()
+                elif self._is_opening:
+                    updates = await self._open(self._stream, redirected)
                 elif self._listing:
                     updates = await self._list(self._listing, self._stream, redirected)
                 elif not (updates := await self._read_pending()):
@@ -192,7 +202,7 @@ class Watch:
         self._has_synced |= self._is_resumed
 
         # List only once the stream is open, so that it reports any change the listing misses.
-        if self._cursor is None:
+        if self._cursor is None and not self._from_now:
             self._listing = Listing(self.transport, self.prefix, stop=self.stop)
             self._missing = set(self.known)
             self._pending_events = {}
@@ -206,6 +216,20 @@ class Watch:
         self._node = self.transport.routes.after(self._node)
         self._failures += 1
         self.fresh_until = min(self.fresh_until, monotonic() + RECONNECT_TIMEOUT)
+
+    async def _open(self, stream: Stream, redirected: Signal) -> Updates:
+        """Reports `synced` once there is a cursor, without which a reconnect would hide a gap."""
+        if self._cursor is None:
+            await self._receive(stream, redirected)
+        if self._cursor is None:
+            if not self._stream and self._failures > len(self.routes.addresses):
+                raise StoreError("the watch received no events; is a proxy buffering them?")
+            return []
+
+        self._is_opening = False
+        self._is_resumed = True
+        self._has_synced = True
+        return [(Change("synced", cursor=self._reported_cursor()), None)]
 
     async def _list(self, listing: Listing, stream: Stream, redirected: Signal) -> Updates:
         """Processes the next page of the listing.
@@ -250,7 +274,8 @@ class Watch:
             self._cursor = event.get("id") or self._cursor
 
         self._read_job = None
-        self._failures = 0
+        if self._cursor:
+            self._failures = 0
         self.fresh_until = monotonic() + STREAM_IDLE_TIMEOUT + RECONNECT_TIMEOUT
 
     def _schedule_read(self, event: dict[str, str]) -> None:

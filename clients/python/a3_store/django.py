@@ -354,7 +354,7 @@ class Cache(BaseCache):
 
     def delete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
         names = [self._key(key, version) for key in keys]
-        self._write(lambda calls, level: calls._delete_many(names, level))
+        self._write(lambda calls, level: calls._purge(names, level))
 
     def clear(self) -> None:
         # A plain delete may be applied twice, but a key that is written during the call may be

@@ -1,10 +1,13 @@
 """What a change tells about its value, and how one watch continues another."""
 
+import contextlib
+import http.server
 import itertools
+import threading
 from collections.abc import Iterator
 
 import pytest
-from both import until
+from both import Connect, until
 
 from a3_store import Change, Store, StoreError
 from a3_store.testing import Cluster
@@ -84,3 +87,62 @@ def test_cursor_that_cannot_be_resumed_raises(store: Store) -> None:
         next(store.watch(cursor=cursor))
 
     assert caught.value.code == "watch-gone"
+
+
+def test_watch_from_now_skips_the_existing_keys(store: Store, key: str) -> None:
+    store.put_many({key + "deleted": "old", key + "same": "old"})
+    watch = store.watch(key, from_now=True)
+    synced = next(watch)
+
+    store.delete(key + "deleted")
+    deleted = next(watch)
+    store.put(key + "new", "new")
+    added = next(watch)
+
+    assert synced.kind == "synced"
+    assert (deleted.kind, deleted.key) == ("delete", key + "deleted")
+    assert (added.key, added.value) == (key + "new", b"new")
+
+    successor = store.watch(key, cursor=synced.cursor, from_now=True)
+    assert next(successor).kind == "synced"
+    assert {change.key for change in itertools.islice(successor, 2)} == {deleted.key, added.key}
+    store.close()
+
+
+@contextlib.contextmanager
+def node_that_streams(events: bytes) -> Iterator[tuple[str, list[str]]]:
+    """Yields the address of a node that ends each stream after these events, and the paths of its requests."""
+    paths = []
+
+    class Handler(http.server.BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            paths.append(self.path)
+            self.send_response(200)
+            self.send_header("X-Request-Id", "1")
+            self.send_header("Content-Type", "text/event-stream")
+            self.end_headers()
+            self.wfile.write(b"event: gone\ndata: {}\n\n" if "cursor=" in self.path else events)
+
+    with http.server.HTTPServer(("127.0.0.1", 0), Handler) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        try:
+            yield f"127.0.0.1:{server.server_port}", paths
+        finally:
+            server.shutdown()
+
+
+def test_watch_from_now_raises_at_a_gap(connect: Connect) -> None:
+    with node_that_streams(b"event: cursor\ndata: {}\nid: first\n\n") as (address, paths):
+        watch = connect(address).watch(from_now=True)
+        assert next(watch).kind == "synced"
+
+        with pytest.raises(StoreError) as caught:
+            next(watch)
+
+    assert caught.value.code == "watch-gone"
+    assert paths == ["/watch", "/watch?cursor=first"]
+
+
+def test_watch_from_now_is_not_open_without_a_cursor(connect: Connect) -> None:
+    with node_that_streams(b"event: cursor\ndata: {}\n\n") as (address, _), pytest.raises(StoreError, match="received no events"):
+        next(connect(address).watch(from_now=True))

@@ -140,6 +140,13 @@ export class Store {
         limit: number;
     }>): AsyncGenerator<string>;
     /**
+     * Deletes the values of those keys that have one. It is not atomic: after an error, some values
+     * may be deleted.
+     * @param {Iterable<string>} keys
+     * @param {Level & Receipts} options
+     */
+    deleteMany(keys: Iterable<string>, options?: Level & Receipts): Promise<void>;
+    /**
      * Deletes the keys that begin with the prefix, and returns how many there were. The keys are
      * always listed at `quorum`, whatever the level of the deletes.
      * @param {string} prefix
@@ -179,13 +186,17 @@ export class Store {
      *
      * Given the `cursor` of an earlier change, it yields only the changes since then. If it cannot,
      * it throws a `StoreError` with the code `watch-gone`.
+     *
+     * With `fromNow`, it skips the current keys, and yields `synced` as soon as it is open. If it
+     * misses events, it throws the same error.
      * @param {string} prefix
-     * @param {Level & Optional<{cursor: string, signal: AbortSignal}>} options The signal ends the
-     *   watch.
+     * @param {Level & Optional<{cursor: string, fromNow: boolean, signal: AbortSignal}>} options The
+     *   signal ends the watch.
      * @returns {AsyncGenerator<Change>}
      */
     watch(prefix?: string, options?: Level & Optional<{
         cursor: string;
+        fromNow: boolean;
         signal: AbortSignal;
     }>): AsyncGenerator<Change>;
     /**
