@@ -36,6 +36,7 @@ mod database;
 mod disk_space;
 mod engine;
 mod index;
+mod key_list;
 mod metrics;
 mod pool;
 mod query;

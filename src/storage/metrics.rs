@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use a3_ports::StoreError;
@@ -10,6 +11,8 @@ use a3_types::{Key, Slot, SlotSet, Version};
 use parking_lot::Mutex;
 use rusqlite::ErrorCode;
 use xxhash_rust::xxh3::xxh3_64;
+
+use crate::key_list::cursor::ListError;
 
 /// How many distinct damaged keys are counted, which limits the memory for their hashes.
 const DAMAGED_KEYS_MAX: usize = 100_000;
@@ -60,6 +63,7 @@ pub(crate) struct Metrics {
     page_error: Arc<OnceLock<String>>,
     /// The slots with damage that the scrub has not heard of yet.
     suspect_slots: Arc<Mutex<SlotSet>>,
+    is_key_list_damaged: Arc<AtomicBool>,
 }
 
 impl Metrics {
@@ -80,6 +84,7 @@ impl Metrics {
             conflicts: metrics::counter(STORE_CONFLICTS, &[]),
             page_error: Arc::default(),
             suspect_slots: Arc::default(),
+            is_key_list_damaged: Arc::default(),
         }
     }
 
@@ -98,25 +103,41 @@ impl Metrics {
         std::mem::take(&mut self.suspect_slots.lock())
     }
 
-    /// Like [`Self::report_damaged_row`], for a row whose key only the scrub can find.
-    pub(crate) fn report_damage_before(&self, slot: Slot, position: &dyn Display) {
-        self.log_failed_read(slot, position, &"the preceding row is damaged");
-        self.suspect_slots.lock().insert(slot);
+    /// Returns `None` if a read has met a damaged entry, and requests a rebuild of the list.
+    pub(crate) fn unless_key_list_is_damaged<T>(
+        &self,
+        read: Result<T, ListError>,
+    ) -> rusqlite::Result<Option<T>> {
+        match read {
+            Ok(found) => Ok(Some(found)),
+            Err(ListError::Sqlite(error)) => Err(error),
+            Err(error @ ListError::DamagedEntry) => {
+                self.damaged_rows.increment(1);
+                if !self.is_key_list_damaged.swap(true, Ordering::Relaxed) {
+                    tracing::error!("{error}, so the list will be rebuilt");
+                }
+                Ok(None)
+            }
+        }
+    }
+
+    pub(crate) fn is_key_list_damaged(&self) -> bool {
+        self.is_key_list_damaged.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn on_key_list_rebuilt(&self) {
+        self.is_key_list_damaged.store(false, Ordering::Relaxed);
     }
 
     /// Counts and logs a damaged row.
     pub(crate) fn log_damaged_row(&self, slot: Slot, key: &dyn Display, what: &dyn Display) {
-        self.log_failed_read(slot, key, what);
+        self.damaged_rows.increment(1);
+        tracing::error!(%slot, %key, %what, "a stored row is damaged and will not be used");
 
         let mut hashes = self.damaged_key_hashes.lock();
         if hashes.len() < DAMAGED_KEYS_MAX && hashes.insert(xxh3_64(key.to_string().as_bytes())) {
             self.damaged_keys.increment(1);
         }
-    }
-
-    fn log_failed_read(&self, slot: Slot, key: &dyn Display, what: &dyn Display) {
-        self.damaged_rows.increment(1);
-        tracing::error!(%slot, %key, %what, "a stored row is damaged and will not be used");
     }
 
     /// Remembers the error if it indicates a corrupt database page, as opposed to a single bad row.

@@ -27,7 +27,6 @@ use tokio_util::task::TaskTracker;
 
 use super::database::batch_error::indicates_damage;
 use super::database::connection::{self, Role};
-use super::database::migrations::MigrationError;
 use super::metrics::{Metrics, read_error};
 use super::query::chunks::ChunkedScan;
 use super::status::StoreStatus;
@@ -76,10 +75,7 @@ impl ReadPool {
         // missing. To avoid that, give it an in-memory database and swap the connection in this
         // hook.
         let open = Hook::sync_fn(move |pooled, _| {
-            let conn = connection::open(&database, role).map_err(|error| match error {
-                MigrationError::Sqlite(error) => HookError::Backend(error),
-                newer => HookError::message(newer.to_string()),
-            })?;
+            let conn = connection::open(&database, role).map_err(HookError::Backend)?;
             *pooled.lock().map_err(|poisoned| HookError::message(poisoned.to_string()))? = conn;
             Ok(())
         });
@@ -103,7 +99,7 @@ impl ReadPool {
         result.map(|result| result.unwrap_or(Err(StoreError::Closing))).boxed()
     }
 
-    /// Like [`Self::read`], for a read that may pass many thousands of rows. Such reads wait outside
+    /// Like [`Self::read`], for a read that may take many milliseconds. Such reads wait outside
     /// the queue, so that a short read never has to wait for more than one of them.
     pub(crate) async fn read_slow<T: Send + 'static>(
         self: Arc<Self>,

@@ -11,6 +11,7 @@ mod condition;
 mod id;
 mod identity;
 mod key;
+mod key_range;
 mod level;
 pub mod limits;
 pub mod memory;
@@ -30,6 +31,7 @@ pub use condition::{Condition, EntityTags, Place};
 pub use id::{ClusterId, Epoch, InstanceId, NodeNum, OpId, WriterId};
 pub use identity::{Identity, Renewal};
 pub use key::{Key, KeyError, Slot, Token, TokenSeed};
+pub use key_range::{Direction, KeyRange};
 pub use level::{Level, LevelParseError, majority};
 pub use messages::changes::{
     ChangeKind, ChangesPage, ChangesRequest, KeyChange, LogPosition, WatchFilter,

@@ -226,7 +226,7 @@ async fn every_invalid_parameter_is_reported() {
     };
     assert_eq!(keys(&page(&node, &format!("cursor={cursor}")).await), ["b"]);
     node.get(&format!("/kv?cursor={}", &cursor[1..])).await.problem(400, "bad-parameters");
-    node.get(&format!("/kv?cursor={cursor}&after=a")).await.problem(400, "bad-parameters");
+    node.get(&format!("/kv?cursor={cursor}&reverse")).await.problem(400, "bad-parameters");
     node.request("POST", "/kv", &[], "").await.problem(405, "method-not-allowed");
 }
 
@@ -323,4 +323,28 @@ async fn interrupted_stream_ends_with_an_error_line() {
     assert_eq!(last["error"]["request_id"], "stream-1", "{last}");
     let listed = text.lines().filter(|line| line.starts_with("{\"key\"")).count();
     assert!((1..120).contains(&listed), "{listed}");
+}
+
+#[tokio::test]
+async fn reverse_listing_is_the_bounded_forward_one_from_its_end() {
+    let cluster = Cluster::of_three().await;
+    for key in ["a", "b/1", "b/2", "c", "d/1", "d/2", "e", "f/1"] {
+        cluster.at(1).put(&format!("/kv/{key}"), "x").await.receipt(201, "stored");
+    }
+    cluster.at(1).delete("/kv/c").await.receipt(200, "deleted");
+
+    let (found, _) = list_all(&cluster, "reverse&after=a&before=e&limit=3").await;
+    assert_eq!(found, ["d/2", "d/1", "b/2", "b/1"]);
+    let (found, _) = list_all(&cluster, "after=a&before=e&limit=3").await;
+    assert_eq!(found, ["b/1", "b/2", "d/1", "d/2"]);
+    let (found, _) = list_all(&cluster, "reverse&after=e&before=a").await;
+    assert!(found.is_empty());
+
+    let streamed = lines(&stream(&cluster.at(2), "reverse&delimiter=%2F&before=f%2F1").await);
+    let names = streamed.iter().filter_map(|line| line["key"].as_str().or(line["prefix"].as_str()));
+    assert_eq!(names.collect::<Vec<_>>(), ["e", "d/", "b/", "a"]);
+
+    let first = page(&cluster.at(3), "reverse&limit=1&consistency=one").await;
+    let turned = format!("/kv?cursor={}", first["next"].as_str().unwrap());
+    assert_eq!(cluster.at(3).get(&turned).await.status, 400);
 }

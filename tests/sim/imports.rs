@@ -108,7 +108,7 @@ async fn export(world: &World, index: usize) -> Vec<ExportLine> {
     let request = ListRequest {
         prefix: Bytes::new(),
         delimiter: Bytes::new(),
-        from: Bytes::new(),
+        range: a3_types::KeyRange::default(),
         limit: 100,
         values: true,
         partial: false,

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use a3_node::listing::{KeyPage, ListRequest};
 use a3_ports::{Entropy, Spawn};
-use a3_types::{Key, Level, Version};
+use a3_types::{Direction, Key, KeyRange, Level, Version};
 use bytes::Bytes;
 use futures_util::FutureExt;
 use tokio::sync::oneshot;
@@ -28,7 +28,7 @@ pub(crate) struct List {
     pub(crate) finished_at: Instant,
     /// Whether no page relied on a fallback.
     pub(crate) is_strict: bool,
-    /// The keys in the order in which they were returned.
+    /// The keys in the order in which they were returned, or its opposite for a reverse listing.
     pub(crate) listed: Vec<(Key, Option<Version>)>,
 }
 
@@ -66,24 +66,30 @@ pub(crate) async fn client(world: Arc<World>, deadline: Instant) {
 pub(crate) async fn list(world: &World, index: usize, limit: usize) -> Option<bool> {
     let machine = &world.machines[index];
     let started_at = world.tick();
-    world.trace.log(format_args!("a client lists at {}, {limit} keys per page", machine.socket));
+    // The direction uses no random number, so that it does not affect the rest of the run.
+    let direction = Direction::from_reverse((world.seed ^ started_at) % 2 == 1);
+    let socket = machine.socket;
+    world.trace.log(format_args!("a client lists at {socket}, {limit} per page, {direction:?}"));
 
     let mut is_strict = true;
     let mut listed = Vec::new();
-    let mut from = Bytes::new();
+    let mut range = KeyRange { direction, ..KeyRange::default() };
     loop {
-        let page = read_page(world, machine, from.clone(), limit).await?;
+        let page = read_page(world, machine, range.clone(), limit).await?;
         is_strict &= page.strict;
         for item in page.items {
             listed.push((item.key, item.outline.map(|outline| outline.version)));
         }
 
         let Some(next) = page.next else { break };
-        if next <= from {
-            world.report(format!("a listing does not advance past {from:?}"));
+        if direction.order(&next, &range.start()).is_le() {
+            world.report(format!("a listing does not advance in {range:?}"));
             return None;
         }
-        from = next;
+        range = range.rest_at(next);
+    }
+    if direction == Direction::Reverse {
+        listed.reverse();
     }
 
     let list = List { started_at, finished_at: Instant::now(), is_strict, listed };
@@ -93,12 +99,17 @@ pub(crate) async fn list(world: &World, index: usize, limit: usize) -> Option<bo
     Some(is_strict)
 }
 
-async fn read_page(world: &World, machine: &Machine, from: Bytes, limit: usize) -> Option<KeyPage> {
+async fn read_page(
+    world: &World,
+    machine: &Machine,
+    range: KeyRange,
+    limit: usize,
+) -> Option<KeyPage> {
     let (node, process) = machine.node()?;
     let request = ListRequest {
         prefix: Bytes::new(),
         delimiter: Bytes::new(),
-        from,
+        range,
         limit,
         values: false,
         partial: false,

@@ -103,7 +103,7 @@ async fn check_page(world: &World, node: &Node, keys: &[Key], seed: TokenSeed) -
     let request = ListRequest {
         prefix: PREFIX.into(),
         delimiter: "".into(),
-        from: "".into(),
+        range: a3_types::KeyRange::default(),
         limit: LISTING_ITEMS_MAX,
         values: true,
         partial: true,

@@ -5,6 +5,7 @@ use std::ffi::OsString;
 use std::io::{self, IsTerminal as _};
 use std::os::unix::ffi::OsStrExt as _;
 
+use a3_types::Direction;
 use a3_types::limits::LISTING_ITEMS_MAX;
 use clap::Args;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
@@ -36,7 +37,10 @@ Show sizes, versions and expiry times:
   a3 ls session/ --long
 
 List one level, like a directory:
-  a3 ls --delimiter /";
+  a3 ls --delimiter /
+
+List the last 50 keys, beginning with the last:
+  a3 ls chat/ --reverse --limit 50";
 
 /// List keys in byte order.
 #[derive(Debug, Args)]
@@ -48,9 +52,15 @@ pub(in crate::cli) struct Ls {
     /// `/` for a directory-style listing.
     #[arg(long)]
     delimiter: Option<OsString>,
-    /// Start listing after this key.
+    /// List only keys that sort after this one.
     #[arg(long, value_name = "KEY", value_parser = key_parser())]
     after: Option<KeyArg>,
+    /// List only keys that sort before this one.
+    #[arg(long, value_name = "KEY", value_parser = key_parser())]
+    before: Option<KeyArg>,
+    /// List in descending order.
+    #[arg(short, long)]
+    reverse: bool,
     /// Maximum number of keys to list.
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..))]
     limit: u64,
@@ -130,7 +140,8 @@ impl Ls {
             warn_about_wildcard(self.prefix.bytes(), self.output);
         }
         if cursor.is_some() {
-            eprintln!("there may be more keys: list all with --all, or continue with --after KEY");
+            let bound = if self.reverse { "--before" } else { "--after" };
+            eprintln!("there may be more keys: list all with --all, or continue with {bound} KEY");
         }
         Ok(())
     }
@@ -145,11 +156,16 @@ impl Ls {
         query.extend(
             self.delimiter.as_ref().map(|delimiter| parameter("delimiter", delimiter.as_bytes())),
         );
-        match (cursor, &self.after) {
-            (Some(cursor), _) => query.push(format!("cursor={cursor}")),
-            (None, Some(after)) => query.push(parameter("after", &after.0)),
-            (None, None) => {}
+
+        let mut bounds = [("after", &self.after), ("before", &self.before)];
+        if self.reverse {
+            query.push("reverse=true".to_owned());
+            bounds.reverse();
         }
+        let [start, end] = bounds.map(|(name, key)| Some(parameter(name, &key.as_ref()?.0)));
+        query.extend(cursor.map(|cursor| format!("cursor={cursor}")).or(start));
+        query.extend(end);
+
         query.extend(self.partial.then(|| "partial=true".to_owned()));
         query.extend(self.level.query_parameter());
         query.extend(timeout_parameter(&self.target.host));
@@ -168,7 +184,8 @@ impl Ls {
             .iter()
             .map(|p| (key_bytes(&p.prefix, p.prefix_base64.as_deref()), None));
         let mut entries: Vec<Entry<'_>> = items.chain(prefixes).collect();
-        entries.sort_by(|(a, _), (b, _)| a.cmp(b));
+        let direction = Direction::from_reverse(self.reverse);
+        entries.sort_by(|(a, _), (b, _)| direction.order(a, b));
 
         if self.long {
             self.render_long(page, &entries, is_terminal)
@@ -254,6 +271,10 @@ mod tests {
         let same = ["--prefix", "a/b", "--timeout", "2s"];
         assert_eq!(path(&same, 5, None), "/kv?limit=5&prefix=a%2Fb&timeout=2000ms");
         assert_eq!(path(&["--after", "x"], 5, Some("abc")), "/kv?limit=5&prefix=&cursor=abc");
+
+        let back = ["--after", "a", "--before", "z", "--reverse"];
+        assert_eq!(path(&back, 5, None), "/kv?limit=5&prefix=&reverse=true&before=z&after=a");
+        assert_eq!(path(&back, 5, Some("c")), "/kv?limit=5&prefix=&reverse=true&cursor=c&after=a");
 
         assert!(CommandLine::try_parse_from(["ls", "--limit", "0"]).is_err());
         assert!(CommandLine::try_parse_from(["ls", "--limit", "5", "--all"]).is_err());

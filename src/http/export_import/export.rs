@@ -9,7 +9,7 @@ use std::time::Duration;
 use a3_node::listing::{KeyPage, ListRequest, ListedKey};
 use a3_protocol::peers::patience::Timeout;
 use a3_types::limits::SCAN_ROWS_MAX;
-use a3_types::{Level, SlotSet};
+use a3_types::{Direction, KeyRange, Level, SlotSet};
 use axum::extract::State;
 use axum::http::{HeaderMap, Uri};
 use axum::response::Response;
@@ -135,8 +135,7 @@ fn parse_export_request(
     let request = ListRequest {
         prefix: params.prefix.unwrap_or_default(),
         delimiter: Bytes::new(),
-        from: params.cursor.unwrap_or_default(),
-        // Each scan starts with a seek in every slot, so the largest pages are the cheapest.
+        range: KeyRange { from: params.cursor.unwrap_or_default(), ..KeyRange::default() },
         limit: SCAN_ROWS_MAX,
         values: true,
         partial,
@@ -196,7 +195,8 @@ impl PageWriter for RecordWriter {
         if self.is_part
             && (self.summary.keys >= KEYS_PER_PART || self.bytes_written >= BYTES_PER_PART)
         {
-            self.summary.next = page.next.as_deref().map(encode_cursor);
+            self.summary.next =
+                page.next.as_ref().map(|next| encode_cursor(Direction::Forward, next));
         }
         Ok(())
     }

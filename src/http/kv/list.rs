@@ -4,10 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use a3_node::listing::{KeyPage, ListRequest};
-use a3_protocol::listing::position_after;
 use a3_protocol::peers::patience::Timeout;
 use a3_types::limits::{DELIMITER_BYTES_MAX, KEY_BYTES_MAX, LISTING_ITEMS_MAX};
-use a3_types::{Key, Level};
+use a3_types::{Direction, FeatureLevel, Key, KeyRange, Level};
 use axum::extract::State;
 use axum::http::header::{CONTENT_TYPE, LINK, VARY};
 use axum::http::{HeaderMap, HeaderValue, Uri};
@@ -22,7 +21,7 @@ use super::list_documents::{write_line, write_page_lines};
 use super::list_pages::PageReader;
 use super::list_stream::{PageTimeouts, PageWriter, stream_pages};
 use super::timeout::{Scope, default_timeout};
-use crate::http::problem::Problem;
+use crate::http::problem::{Code, Problem};
 use crate::http::request::accept::prefers;
 use crate::http::request::cursor::{self, CursorKind};
 use crate::http::request::parameter::{
@@ -36,6 +35,8 @@ use crate::rest::records::{ListingEndBody, ListingEndLine, ListingLineBody, Page
 
 const DEFAULT_PAGE_SIZE: usize = 100;
 const NDJSON: &str = "application/x-ndjson";
+const CURSOR_RULE: &str = "the `next` value from a previous page";
+const CURSOR_PATTERN: &str = "^[A-Za-z0-9_-]{6,1500}$";
 
 pub(in crate::http) const LISTING_LEVEL_HELP: &str = "Which nodes are read for each slot. `quorum` \
     (default): a majority of the slot's group, so the result reflects every write that was \
@@ -48,10 +49,15 @@ pub(in crate::http) fn routes() -> OpenApiRouter<Arc<ApiState>> {
 parameters! {
     ListParameters {
         prefix: Bytes = PREFIX, "Lists only keys with this percent-encoded prefix.";
-        after: Key = AFTER_PARAMETER,
-            "Starts the listing after this percent-encoded key, which does not have to exist. \
-             Cannot be combined with `cursor`.";
-        cursor: Bytes = CURSOR, "The previous page's `next` value, valid on any node.";
+        after: Key = BOUND,
+            "Lists only keys that sort after this percent-encoded key, which does not have to \
+             exist.";
+        before: Key = BOUND,
+            "Lists only keys that sort before this percent-encoded key, which does not have to \
+             exist.";
+        reverse: bool = FLAG, "Lists the keys in descending order.";
+        cursor: (Direction, Bytes) = DIRECTED_CURSOR,
+            "The previous page's `next` value, valid on any node. Repeat the other parameters.";
         limit: usize = LIMIT,
             "The maximum number of keys and common prefixes on the page, from 1 to 1000. The \
              default is 100. Not supported when streaming.";
@@ -70,19 +76,25 @@ parameters! {
     }
 }
 
-const AFTER_PARAMETER: ParameterKind<Key> = ParameterKind::new(
+const BOUND: ParameterKind<Key> = ParameterKind::new(
     "a key of 1 to 1024 bytes",
     |bytes| Key::new(bytes.to_vec()).ok(),
     || string_schema().min_length(Some(1)).max_length(Some(KEY_BYTES_MAX)),
 );
 
 pub(in crate::http) const CURSOR: ParameterKind<Bytes> = ParameterKind::new(
-    "the `next` value from a previous page",
+    CURSOR_RULE,
+    |text| decode_cursor(Direction::Forward, text),
+    || custom_format("cursor", CURSOR_PATTERN),
+);
+
+const DIRECTED_CURSOR: ParameterKind<(Direction, Bytes)> = ParameterKind::new(
+    CURSOR_RULE,
     |text| {
-        cursor::decode(CursorKind::Listing, text)
-            .filter(|position| position.len() <= KEY_BYTES_MAX + 1)
+        let decode = |direction| Some((direction, decode_cursor(direction, text)?));
+        decode(Direction::Forward).or_else(|| decode(Direction::Reverse))
     },
-    || custom_format("cursor", "^[A-Za-z0-9_-]{6,1500}$"),
+    || custom_format("cursor", CURSOR_PATTERN),
 );
 
 const LIMIT: ParameterKind<usize> = ParameterKind::new(
@@ -143,9 +155,12 @@ async fn list(
     let is_stream = prefers(&headers, NDJSON, "application/json");
     let (request, timeout) = parse_list_request(&uri, is_stream)?;
     let timeout = timeout.map_or_else(|| default_timeout(&api, Scope::Lookup), Timeout::from);
+    let direction = request.range.direction;
+    check_direction(&api, direction)?;
 
     if is_stream {
-        let writer = ListingWriter(ListingEndBody { strict: true, ..ListingEndBody::default() });
+        let end = ListingEndBody { strict: true, ..ListingEndBody::default() };
+        let writer = ListingWriter { direction, end };
         let timeouts = PageTimeouts { per_page: timeout, retry_window: Duration::ZERO };
         return stream_pages(&api, &client, request, timeouts, NDJSON, writer).await;
     }
@@ -156,8 +171,22 @@ async fn list(
     Ok(memory.attach_to(response).await)
 }
 
+/// Refuses a reverse listing while a member might ignore the direction.
+fn check_direction(api: &ApiState, direction: Direction) -> Result<(), Problem> {
+    if direction == Direction::Reverse
+        && let Some(ring) = api.node.ring()
+        && ring.topology.features < FeatureLevel::REVERSE_SCANS
+    {
+        let detail = "a reverse listing needs a3.store 0.14.0 on every member, so upgrade the \
+                      nodes first, and remove FEATURE_LEVEL_MAX";
+        return Err(Problem::new(Code::UpgradeUnfinished, detail));
+    }
+    Ok(())
+}
+
 fn page_response(request: &ListRequest, page: &KeyPage, bytes: usize) -> Response {
-    let cursor = page.next.as_ref().map(|position| encode_cursor(position));
+    let cursor =
+        page.next.as_ref().map(|position| encode_cursor(request.range.direction, position));
     let link = cursor.as_ref().and_then(|cursor| next_page_link(request, cursor));
 
     let headers = [(CONTENT_TYPE, "application/json"), (VARY, "accept")];
@@ -175,11 +204,16 @@ fn parse_list_request(
     is_stream: bool,
 ) -> Result<(ListRequest, Option<Duration>), Problem> {
     let (params, mut query) = ListParameters::read(uri.query());
-    if params.after.is_some() && params.cursor.is_some() {
-        query.add_error(
-            "cursor",
-            "must not be combined with after; the cursor already determines the start position",
-        );
+    let direction = Direction::from_reverse(params.reverse.unwrap_or_default());
+    let mut range = KeyRange {
+        from: params.after.map(|key| Direction::Forward.past_key(&key)).unwrap_or_default(),
+        before: params.before.map(|key| key.bytes().clone()),
+        direction,
+    };
+    match params.cursor {
+        Some((of, position)) if of == direction => range = range.rest_at(position),
+        Some(_) => query.add_error("cursor", "must be from a listing in the same direction"),
+        None => {}
     }
     if is_stream && params.limit.is_some() {
         query.add_error("limit", "must not be set for a stream, which lists all keys");
@@ -189,7 +223,7 @@ fn parse_list_request(
     let request = ListRequest {
         prefix: params.prefix.unwrap_or_default(),
         delimiter: params.delimiter.unwrap_or_default(),
-        from: params.after.as_ref().map(position_after).or(params.cursor).unwrap_or_default(),
+        range,
         limit: if is_stream {
             LISTING_ITEMS_MAX
         } else {
@@ -202,21 +236,41 @@ fn parse_list_request(
     Ok((request, params.timeout))
 }
 
-pub(in crate::http) fn encode_cursor(position: &[u8]) -> String {
-    cursor::encode(CursorKind::Listing, position)
+fn cursor_kind(direction: Direction) -> CursorKind {
+    match direction {
+        Direction::Forward => CursorKind::Listing,
+        Direction::Reverse => CursorKind::ReverseListing,
+    }
+}
+
+pub(in crate::http) fn encode_cursor(direction: Direction, position: &[u8]) -> String {
+    cursor::encode(cursor_kind(direction), position)
+}
+
+fn decode_cursor(direction: Direction, text: &[u8]) -> Option<Bytes> {
+    cursor::decode(cursor_kind(direction), text)
+        .filter(|position| position.len() <= KEY_BYTES_MAX + 1)
 }
 
 /// Returns a `Link` header that points to the next page.
 fn next_page_link(request: &ListRequest, cursor: &str) -> Option<HeaderValue> {
-    let ListRequest { prefix, delimiter, from: _, limit, values, partial, level } = request;
+    let ListRequest { prefix, delimiter, range, limit, values, partial, level } = request;
+
+    // The cursor takes the place of the bound at which the listing has started.
+    let is_reverse = range.direction == Direction::Reverse;
+    let far_bound = if is_reverse {
+        ("after", range.from.strip_suffix(&[0]).unwrap_or_default())
+    } else {
+        ("before", range.before.as_deref().unwrap_or_default())
+    };
 
     let mut query = String::new();
-    for (name, bytes) in [("prefix", prefix), ("delimiter", delimiter)] {
+    for (name, bytes) in [("prefix", &prefix[..]), ("delimiter", &delimiter[..]), far_bound] {
         if !bytes.is_empty() {
             query.push_str(&format!("{name}={}&", percent_encode(bytes, NON_ALPHANUMERIC)));
         }
     }
-    for (name, is_set) in [("values", *values), ("partial", *partial)] {
+    for (name, is_set) in [("reverse", is_reverse), ("values", *values), ("partial", *partial)] {
         if is_set {
             query.push_str(&format!("{name}=true&"));
         }
@@ -229,17 +283,20 @@ fn next_page_link(request: &ListRequest, cursor: &str) -> Option<HeaderValue> {
 }
 
 /// Writes a streamed listing, and counts the keys for the summary on the last line.
-struct ListingWriter(ListingEndBody);
+struct ListingWriter {
+    direction: Direction,
+    end: ListingEndBody,
+}
 
 impl PageWriter for ListingWriter {
     fn write_page(&mut self, page: &KeyPage, lines: &mut Vec<u8>) -> Result<(), Problem> {
-        self.0.add(page);
-        write_page_lines(page, lines);
+        self.end.add(page);
+        write_page_lines(page, self.direction, lines);
         Ok(())
     }
 
     fn write_end(&self, lines: &mut Vec<u8>) {
-        write_line(&ListingEndLine { end: self.0.clone() }, lines);
+        write_line(&ListingEndLine { end: self.end.clone() }, lines);
     }
 }
 
@@ -269,13 +326,25 @@ mod tests {
         }
 
         assert_eq!(parse("limit=5", true).unwrap_err(), ["limit"]);
-        let both = format!("after=a&cursor={}", encode_cursor(b"b"));
-        assert_eq!(parse(&both, false).unwrap_err(), ["cursor"]);
+        let turned = format!("reverse&cursor={}", encode_cursor(Direction::Forward, b"b"));
+        assert_eq!(parse(&turned, false).unwrap_err(), ["cursor"]);
 
         let long = "x".repeat(KEY_BYTES_MAX + 1);
         let bad = parse(&format!("prefix={long}&after={long}&delimiter={}", "x".repeat(65)), false)
             .unwrap_err();
         assert_eq!(bad, ["prefix", "after", "delimiter"]);
+    }
+
+    #[test]
+    fn link_keeps_the_bound_at_which_the_listing_ends() {
+        for (direction, flag) in [(Direction::Forward, ""), (Direction::Reverse, "&reverse")] {
+            let first = parse(&format!("after=a&before=z{flag}"), false).unwrap();
+
+            let link = next_page_link(&first, &encode_cursor(direction, b"m")).unwrap();
+
+            let query = link.to_str().unwrap().split(['?', '>']).nth(1).unwrap();
+            assert_eq!(parse(query, false).unwrap().range, first.range.rest_at("m".into()));
+        }
     }
 
     #[test]
@@ -286,7 +355,7 @@ mod tests {
         let expected = ListRequest {
             prefix: Bytes::from_static(b"a/\xff"),
             delimiter: Bytes::from_static(b"/"),
-            from: Bytes::from_static(b"a/b\0"),
+            range: KeyRange { from: Bytes::from_static(b"a/b\0"), ..KeyRange::default() },
             limit: 7,
             values: true,
             partial: true,
@@ -302,7 +371,7 @@ mod tests {
 
         let plain = parse("", false).unwrap();
         assert_eq!(plain.limit, 100);
-        assert!(plain.from.is_empty());
+        assert!(plain.range == KeyRange::default());
         assert_eq!(parse("", true).unwrap().limit, 1000);
     }
 }

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use a3_node::listing::{KeyPage, ListedKey};
-use a3_types::{Level, SlotSet, text};
+use a3_types::{Direction, Level, SlotSet, text};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
@@ -76,11 +76,12 @@ impl ListingEndBody {
     }
 }
 
-/// Appends a line for each key and common prefix on the page, merged in bytewise order.
-pub(super) fn write_page_lines(page: &KeyPage, lines: &mut Vec<u8>) {
+/// Appends a line for each key and common prefix on the page, merged in the listing's order.
+pub(super) fn write_page_lines(page: &KeyPage, direction: Direction, lines: &mut Vec<u8>) {
     let mut prefixes = page.common_prefixes.iter().peekable();
     for item in &page.items {
-        while let Some(prefix) = prefixes.next_if(|prefix| prefix[..] < *item.key.as_bytes()) {
+        let is_earlier = |prefix: &&Bytes| direction.order(prefix, item.key.as_bytes()).is_lt();
+        while let Some(prefix) = prefixes.next_if(is_earlier) {
             write_line(&CommonPrefixBody::from(prefix), lines);
         }
         write_line(&ItemBody::from(item), lines);
@@ -129,7 +130,7 @@ mod tests {
         let mut lines = Vec::new();
         let mut end = ListingEndBody { strict: true, ..ListingEndBody::default() };
 
-        write_page_lines(&page, &mut lines);
+        write_page_lines(&page, Direction::Forward, &mut lines);
         end.add(&page);
         write_line(&ListingEndLine { end }, &mut lines);
 

@@ -160,7 +160,10 @@ impl<W: PageWriter> PageStreamState<W> {
             });
 
             match next_position {
-                Ok(Some(position)) if !self.writer.is_full() => self.reader.request.from = position,
+                Ok(Some(position)) if !self.writer.is_full() => {
+                    let range = &mut self.reader.request.range;
+                    *range = range.rest_at(position);
+                }
                 Ok(_) => {
                     self.writer.write_end(lines);
                     return Ok(false);

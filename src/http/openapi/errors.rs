@@ -115,6 +115,11 @@ const UPDATE_REJECTED: ErrorResponse = error(
      `not-json`: the current value has the wrong format. `conflict`: the request kept losing to \
      concurrent writes, so retry it.",
 );
+const UPGRADE_UNFINISHED: ErrorResponse = error(
+    409,
+    "UpgradeUnfinished",
+    "`upgrade-unfinished`: a reverse listing needs every member to run 0.14.0 or later.",
+);
 const BAD_RANGE: ErrorResponse =
     error(416, "BadRange", "The range is malformed or lies outside the value.");
 const LOCK_LOST: ErrorResponse =
@@ -164,6 +169,7 @@ pub(super) fn errors_for(operation: &str) -> Vec<ErrorResponse> {
     let specific_errors: &[ErrorResponse] = match operation {
         "getValue" => &[KEY_NOT_FOUND, READ_CONDITION_FAILED, BAD_RANGE, TIMED_OUT],
         "headValue" => &[KEY_NOT_FOUND, READ_CONDITION_FAILED, TIMED_OUT],
+        "listKeys" => &[UPGRADE_UNFINISHED, TIMED_OUT],
         "getState" => &[KEY_NOT_FOUND, TIMED_OUT],
         "storeState" => &[
             BODY_TIMEOUT,
@@ -223,7 +229,7 @@ pub(super) fn errors_for(operation: &str) -> Vec<ErrorResponse> {
         "recoverCluster" => &[BODY_TIMEOUT, CHANGE_REJECTED, TOO_LARGE],
         "getOperation" | "getOperationEvents" => &[OPERATION_NOT_FOUND],
         "abortOperation" => &[OPERATION_NOT_FOUND],
-        "listKeys" | "exportRecords" => &[TIMED_OUT],
+        "exportRecords" => &[TIMED_OUT],
         "watchKeys" => &[WATCH_GONE],
         "getTrace" => &[TRACE_NOT_FOUND],
         "getProblemPage" => &[NOT_FOUND],

@@ -153,6 +153,9 @@ codes! {
         "See `detail` for the reason. For example, the change would have no effect, there would \
          be fewer members than copies, or the node is already a member. The change was not \
          started.";
+    UpgradeUnfinished = "upgrade-unfinished", CONFLICT, false, "The upgrade is not finished",
+        "The request needs a higher feature level. The level rises a few seconds after every \
+         member runs the new release without FEATURE_LEVEL_MAX.";
     WatchGone = "watch-gone", GONE, false, "The cursor is too old",
         "Each node remembers its last 100,000 changes until it restarts. Too few nodes still have \
          all the changes since this cursor, or the topology has changed, so the watch may have \

@@ -14,6 +14,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 pub(in crate::http) enum CursorKind {
     Listing = 0,
     Watch = 1,
+    ReverseListing = 2,
 }
 
 const CHECKSUM_BYTES: usize = 4;

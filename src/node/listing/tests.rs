@@ -128,7 +128,7 @@ impl Cluster {
         let request = ListRequest {
             prefix: Bytes::new(),
             delimiter: Bytes::new(),
-            from: Bytes::new(),
+            range: a3_types::KeyRange::default(),
             limit: 100,
             values: false,
             partial,
@@ -200,13 +200,13 @@ async fn rebuilding_replica_serves_no_scans() {
     let scan = ScanRequest {
         slots: SlotSet::NONE,
         prefix: Bytes::new(),
-        from: Bytes::new(),
+        range: a3_types::KeyRange::default(),
         delimiter: Bytes::new(),
         samples: 1,
         limit: 1,
         values: false,
         now: Hlc::ZERO,
-        omitted_max: 0,
+        omits_tombstones: false,
         omits_huge: false,
     };
     let one = cluster.lister(ONE);

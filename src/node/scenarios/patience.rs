@@ -166,7 +166,7 @@ async fn empty_page_waits_for_slow_nodes_but_not_for_silent_ones() {
         let request = ListRequest {
             prefix: Bytes::new(),
             delimiter: Bytes::new(),
-            from: Bytes::new(),
+            range: a3_types::KeyRange::default(),
             limit: 10,
             values: false,
             partial: false,

@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 
 use a3_types::{HashSum, Key, Leaf, LeafEntry, Record, Slot, SlotSet, Token};
+use futures_util::stream::BoxStream;
 
-use super::StoreFuture;
+use super::{StoreError, StoreFuture};
 
 /// The records and damaged rows found under selected Merkle leaves of one slot.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -67,6 +68,14 @@ pub trait HashTreeStore: Send + Sync {
     /// Deletes damaged rows by their raw slot and key, and returns how many it deleted. Rows that
     /// have since been repaired are kept. Use it only for rows that no other replica holds.
     fn delete_damaged(&self, slot: Slot, rows: Vec<(i64, Vec<u8>)>) -> StoreFuture<u64>;
+
+    /// Compares the list from which scans take their keys with the records, and mends it. Each item
+    /// runs one short step, and says how many keys it has mended.
+    fn check_key_list(&self) -> BoxStream<'static, Result<u64, StoreError>>;
+
+    /// Rebuilds that list if a read has met a damaged entry, and returns whether it did. Writes
+    /// wait meanwhile.
+    fn rebuild_key_list_if_damaged(&self) -> StoreFuture<bool>;
 
     /// Stops accepting writes, and marks the database as beyond repair. The next startup moves the
     /// database aside, provided that other replicas can restore its data. Call this only after the

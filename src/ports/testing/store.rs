@@ -13,6 +13,7 @@ use a3_types::{
 };
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, ready};
+use futures_util::stream::{self, BoxStream};
 
 use super::{DiskAccess, DiskState, Rows, StoreFuture};
 use crate::{
@@ -174,6 +175,14 @@ impl<A: DiskAccess> HashTreeStore for ModelStore<A> {
 
     fn take_suspect_slots(&self) -> SlotSet {
         SlotSet::NONE
+    }
+
+    fn check_key_list(&self) -> BoxStream<'static, Result<u64, StoreError>> {
+        Box::pin(stream::empty())
+    }
+
+    fn rebuild_key_list_if_damaged(&self) -> StoreFuture<bool> {
+        ready(Ok(false)).boxed()
     }
 
     fn recompute_hashes(&self, slot: Slot) {

@@ -6,7 +6,7 @@
 //! more, so the page never has gaps.
 //!
 //! Invariants:
-//! - Keys are in ascending order. At `quorum`, each live key that a majority of its group has when
+//! - Keys are in the range's order. At `quorum`, each live key that a majority of its group has when
 //!   the walk passes it is listed once.
 //! - A partial page names every slot that the walk has skipped, even under an earlier topology.
 //! - A common prefix is listed if the newest copy of one of its keys is live.
@@ -24,12 +24,13 @@ use std::sync::Arc;
 
 use a3_types::limits::{LISTING_BYTES_MAX, LISTING_ROWS_MAX};
 use a3_types::{
-    Hlc, Key, Level, NodeNum, RecordInfo, ReplyError, ScanPage, ScanRequest, Slot, SlotSet,
+    Hlc, Key, KeyRange, Level, NodeNum, RecordInfo, ReplyError, ScanPage, ScanRequest, Slot,
+    SlotSet,
 };
 use bytes::Bytes;
 
+use super::common_prefix;
 use super::sources::ScanSources;
-use super::{common_prefix, position_after, prefix_end};
 use crate::peers::health_view::ClusterHealthView;
 use crate::quorum::ReachabilityFn;
 use crate::topology::ring::Ring;
@@ -37,9 +38,6 @@ use crate::topology::ring::Ring;
 /// Once this many deleted keys have been skipped for one page, replicas may omit tombstones from
 /// their replies.
 const OMIT_TOMBSTONES_THRESHOLD: usize = 1_000;
-/// The initial limit on how many tombstones a scan may omit per slot. Omitted tombstones still cost
-/// disk reads, so the limit starts small and grows with each scan.
-const INITIAL_OMITTED_TOMBSTONES_MAX: u32 = 16;
 /// The maximum number of quorum reads per page for checking whether a key was deleted.
 const TOMBSTONE_CHECKS_MAX: usize = 32;
 
@@ -48,8 +46,8 @@ pub struct ListRequest {
     pub prefix: Bytes,
     /// Empty means no delimiter.
     pub delimiter: Bytes,
-    /// The position at which the page starts.
-    pub from: Bytes,
+    /// The keys that earlier pages have not covered.
+    pub range: KeyRange,
     /// The maximum number of keys and common prefixes, at least 1.
     pub limit: usize,
     /// Whether to return the values along with the keys.
@@ -140,8 +138,8 @@ pub struct ListingMachine {
     ring: Arc<Ring>,
     now: Hlc,
     request: ListRequest,
-    /// The position after all keys with the requested prefix, if there is one.
-    prefix_end: Option<Bytes>,
+    /// The part of the requested range that has the requested prefix.
+    range: KeyRange,
     sources: ScanSources,
     /// The next position to process, or `None` once all keys have been processed.
     position: Option<Bytes>,
@@ -169,17 +167,15 @@ impl ListingMachine {
         ring: Arc<Ring>,
         now: Hlc,
     ) -> Self {
-        let prefix_end = prefix_end(&request.prefix);
-        let position = Some(request.from.clone().max(request.prefix.clone()));
-        let position =
-            position.filter(|position| prefix_end.as_ref().is_none_or(|end| position < end));
+        let range = request.range.within(&request.prefix);
+        let position = Some(range.start()).filter(|start| !range.ends_at(start));
 
         Self {
             ring,
             now,
-            sources: ScanSources::new(request.level, health_view),
+            sources: ScanSources::new(request.level, range.direction, health_view),
             request,
-            prefix_end,
+            range,
             position,
             unresolved_key: None,
             items: Vec::new(),
@@ -213,7 +209,8 @@ impl ListingMachine {
         }
 
         self.ring = ring;
-        self.sources = ScanSources::new(self.request.level, self.sources.health_view());
+        let health_view = self.sources.health_view();
+        self.sources = ScanSources::new(self.request.level, self.range.direction, health_view);
         self.unresolved_key = None;
         self.start(reachability)
     }
@@ -337,9 +334,7 @@ impl ListingMachine {
     /// Whether the listing has moved past its start position. If so, it can return a short page,
     /// and the client still makes progress.
     pub fn has_advanced(&self) -> bool {
-        self.position.as_ref().is_none_or(|position| {
-            *position > self.request.from.clone().max(self.request.prefix.clone())
-        })
+        self.position.as_ref().is_none_or(|position| *position != self.range.start())
     }
 
     /// Returns the slots that are unavailable, or that the walk has skipped.
@@ -396,24 +391,25 @@ impl ListingMachine {
             && self.position.is_some()
             && !self.is_failed()
         {
-            // Every source has returned all of its keys before `bound`.
-            let bound = self
-                .sources
-                .active_sources()
-                .filter_map(|source| source.next_position.as_ref())
-                .min();
-            let heads = self.sources.active_sources().filter_map(|source| source.entries.front());
-            let next_key = heads.map(|entry| &entry.key).min().cloned();
+            // Every source has returned all of its keys up to `bound`.
+            let direction = self.range.direction;
+            let sources = || self.sources.active_sources();
+            let bounds = sources().filter_map(|source| source.next_position.as_ref());
+            let bound = bounds.min_by(|a, b| direction.order(a, b));
+            let heads = sources().filter_map(|source| Some(&source.entries.front()?.key));
+            let next_key = heads.min_by(|a, b| direction.order(a.as_bytes(), b.as_bytes()));
+
             if let Some(key) = next_key
-                && bound.is_none_or(|bound| key.as_bytes() < &bound[..])
+                && self.range.contains(key)
+                && bound.is_none_or(|bound| !direction.is_ahead(key, bound))
             {
-                self.process_key(key);
+                self.process_key(key.clone());
                 continue;
             }
 
-            // All buffered keys below the bound have been processed. If there is no bound, the
+            // All buffered keys up to the bound have been processed. If there is no bound, the
             // sources have no more keys and the listing is complete.
-            if bound.is_none() || self.position.as_ref() < bound {
+            if self.position.as_ref() != bound {
                 self.advance(bound.cloned());
             }
             return;
@@ -486,7 +482,7 @@ impl ListingMachine {
                 source.rescan_after(&key);
             }
         }
-        self.advance(Some(position_after(&key)));
+        self.advance(Some(self.range.direction.past_key(&key)));
     }
 
     /// Adds the key or its common prefix to the page. `outline` is `None` if the key's record could
@@ -496,10 +492,10 @@ impl ListingMachine {
             Some(common) => {
                 self.bytes += common.len();
                 self.common_prefixes.push(Bytes::copy_from_slice(common));
-                self.advance(prefix_end(common));
+                self.advance(self.range.direction.past_prefix(common));
             }
             None => {
-                let next = position_after(&key);
+                let next = self.range.direction.past_key(&key);
                 self.bytes +=
                     key.as_bytes().len() + outline.as_ref().map_or(0, RecordInfo::message_bytes);
                 self.items.push(ListedKey { key, outline });
@@ -509,8 +505,7 @@ impl ListingMachine {
     }
 
     fn advance(&mut self, position: Option<Bytes>) {
-        let end = self.prefix_end.as_ref();
-        self.position = position.filter(|position| end.is_none_or(|end| position < end));
+        self.position = position.filter(|position| !self.range.ends_at(position));
         self.sources.advance(self.position.as_ref());
     }
 
@@ -536,24 +531,19 @@ impl ListingMachine {
             {
                 continue;
             }
-            source.omitted_tombstones_max = if omits_tombstones {
-                source.omitted_tombstones_max.saturating_mul(8).max(INITIAL_OMITTED_TOMBSTONES_MAX)
-            } else {
-                0
-            };
-            let Some(from) = source.next_position.clone() else { continue };
+            let Some(position) = source.next_position.clone() else { continue };
 
             let scan = ScanRequest {
                 slots: source.slots,
                 prefix: request.prefix.clone(),
-                from,
+                range: self.range.rest_at(position),
                 delimiter: request.delimiter.clone(),
                 samples: source.keys_per_prefix,
                 limit: scan_limit(remaining, &source.slots, !request.delimiter.is_empty()),
                 values: request.values,
                 omits_huge: true,
                 now: self.now,
-                omitted_max: source.omitted_tombstones_max,
+                omits_tombstones,
             };
             source.awaits_reply = true;
             scans.push(ScanToSend { number, to: source.role.node(), scan });

@@ -1,9 +1,8 @@
 //! Lists keys in order, one page at a time, by merging scans from the replicas of all slots.
 //!
 //! [`ScanPageBuilder`] selects the keys that one replica returns, and [`ListingMachine`] merges the
-//! replies of many replicas into one page. Both start at a *position*, which is an inclusive lower
-//! bound on the remaining keys. A position need not be a valid key, and may exceed the maximum key
-//! length by one byte.
+//! replies of many replicas into one page. Both walk through a [`KeyRange`](a3_types::KeyRange), in
+//! either direction.
 
 mod machine;
 mod scan_page;
@@ -21,21 +20,6 @@ pub use machine::{KeyPage, ListRequest, ListedKey, ListingMachine, ListingState,
 pub use scan_page::{ScanPageBuilder, ScanStep, scan_rows};
 
 use a3_types::Key;
-use bytes::Bytes;
-
-/// Returns the smallest byte string that sorts after `key`.
-pub fn position_after(key: &Key) -> Bytes {
-    [key.as_bytes(), &[0]].concat().into()
-}
-
-/// Returns the smallest byte string that sorts after all keys with this prefix, if there is one.
-pub(crate) fn prefix_end(prefix: &[u8]) -> Option<Bytes> {
-    let last = prefix.iter().rposition(|byte| *byte != 0xff)?;
-    let mut end = prefix[..=last].to_vec();
-    // The increment cannot overflow, because `rposition` found a byte other than 0xff.
-    end[last] += 1;
-    Some(end.into())
-}
 
 /// Returns the key up to and including the first delimiter after `prefix`, such as `a/b/` for the
 /// key `a/b/c` and the prefix `a/`. Returns `None` if there is no such delimiter or `delimiter` is
@@ -51,17 +35,12 @@ pub(crate) fn common_prefix<'a>(prefix: &[u8], delimiter: &[u8], key: &'a Key) -
 }
 
 #[cfg(test)]
-mod position_tests {
+mod prefix_tests {
     use super::tests::key;
     use super::*;
 
     #[test]
-    fn next_position_follows_a_key_or_its_common_prefix() {
-        assert_eq!(&position_after(&key("a"))[..], b"a\0");
-        assert_eq!(prefix_end(b"ab").as_deref(), Some(&b"ac"[..]));
-        assert_eq!(prefix_end(b"a\xff\xff").as_deref(), Some(&b"b"[..]));
-        assert_eq!((prefix_end(b"\xff"), prefix_end(b"")), (None, None));
-
+    fn common_prefix_ends_at_the_first_delimiter() {
         let common_prefix = |prefix: &str, delimiter: &str, k: &str| {
             common_prefix(prefix.as_bytes(), delimiter.as_bytes(), &key(k))
                 .map(|c| String::from_utf8_lossy(c).into_owned())

@@ -5,17 +5,17 @@
 //! deleted, the coordinator scans again from just after the key.
 
 use a3_types::limits::{SCAN_BYTES_MAX, SCAN_ROWS_MAX};
-use a3_types::{Key, RecordInfo, ScanEntry, ScanPage, ScanRequest};
+use a3_types::{Direction, Key, KeyRange, RecordInfo, ScanEntry, ScanPage, ScanRequest};
 use bytes::Bytes;
 
-use super::{common_prefix, position_after, prefix_end};
+use super::common_prefix;
 
 /// Tells the replica where to continue its scan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ScanStep {
     /// Continue with the next key.
     Continue,
-    /// Skip ahead to the first key at or after this position.
+    /// Skip ahead to this position.
     Skip(Bytes),
     /// Stop, because the page is complete.
     Stop,
@@ -24,6 +24,7 @@ pub enum ScanStep {
 #[derive(Debug)]
 pub struct ScanPageBuilder<'a> {
     scan: &'a ScanRequest,
+    range: KeyRange,
     page: ScanPage,
     /// The number of live keys and common prefixes on the page.
     listed_count: u32,
@@ -35,13 +36,20 @@ pub struct ScanPageBuilder<'a> {
 
 impl<'a> ScanPageBuilder<'a> {
     pub fn new(scan: &'a ScanRequest) -> Self {
-        Self { scan, page: ScanPage::default(), listed_count: 0, bytes: 0, current_prefix: None }
+        Self {
+            scan,
+            range: scan.range.within(&scan.prefix),
+            page: ScanPage::default(),
+            listed_count: 0,
+            bytes: 0,
+            current_prefix: None,
+        }
     }
 
     /// Adds a key, and returns where the scan should continue. `copy` is the key's newest copy, or
     /// `None` if one of its copies is damaged.
     pub fn push(&mut self, key: Key, copy: Option<RecordInfo>) -> ScanStep {
-        if !key.as_bytes().starts_with(&self.scan.prefix) {
+        if !self.range.contains(&key) {
             return ScanStep::Stop;
         }
 
@@ -53,11 +61,11 @@ impl<'a> ScanPageBuilder<'a> {
             return ScanStep::Continue;
         }
 
+        let direction = self.range.direction;
         let next = match &skipped_prefix {
-            Some(common) => prefix_end(common),
-            None => self.page.entries.last().map(|entry| position_after(&entry.key)),
+            Some(common) => direction.past_prefix(common),
+            None => self.page.entries.last().map(|entry| direction.past_key(&entry.key)),
         };
-        // No key can sort after a prefix that consists only of 0xff bytes.
         let Some(next) = next else { return ScanStep::Stop };
         if self.is_full() {
             self.page.next = Some(next);
@@ -92,7 +100,7 @@ impl<'a> ScanPageBuilder<'a> {
         (*samples >= self.scan.samples).then(|| prefix.clone())
     }
 
-    /// Ends the page early. All keys before `next` must already have been added.
+    /// Ends the page early. All keys up to `next` must already have been added.
     pub fn end_at(&mut self, next: Bytes) {
         self.page.next = Some(next);
     }
@@ -104,24 +112,29 @@ impl<'a> ScanPageBuilder<'a> {
 
 /// Runs a scan over in-memory rows, which must be sorted by key.
 pub fn scan_rows(
-    rows: impl IntoIterator<Item = (Key, Option<RecordInfo>)>,
+    mut rows: impl DoubleEndedIterator<Item = (Key, Option<RecordInfo>)>,
     scan: &ScanRequest,
 ) -> ScanPage {
     let mut builder = ScanPageBuilder::new(scan);
-    let mut from = scan.from.clone().max(scan.prefix.clone());
+    let mut position = builder.range.start();
+    let direction = scan.range.direction;
+    let rows = std::iter::from_fn(|| match direction {
+        Direction::Forward => rows.next(),
+        Direction::Reverse => rows.next_back(),
+    });
 
     for (key, copy) in rows {
-        if key.as_bytes() < &from[..] {
+        if !direction.is_ahead(&key, &position) {
             continue;
         }
-        if scan.omitted_max > 0 && copy.as_ref().is_some_and(|copy| copy.tombstone) {
+        if scan.omits_tombstones && copy.as_ref().is_some_and(|copy| copy.tombstone) {
             builder.page.has_omitted = true;
             continue;
         }
 
         match builder.push(key, copy) {
             ScanStep::Continue => {}
-            ScanStep::Skip(next) => from = next,
+            ScanStep::Skip(next) => position = next,
             ScanStep::Stop => break,
         }
     }

@@ -85,7 +85,7 @@ impl Preferences<'_> {
 }
 
 /// The nodes that are scanned for one slot.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct SlotQuorum {
     pub(super) roles: Roles,
     /// The nodes whose scan of this slot has failed.

@@ -14,20 +14,25 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use a3_types::{Key, Level, NodeNum, PeerError, ReplyError, ScanEntry, ScanPage, Slot, SlotSet};
+use a3_types::{
+    Direction, Key, Level, NodeNum, PeerError, ReplyError, ScanEntry, ScanPage, Slot, SlotSet,
+};
 use bytes::Bytes;
 
-use super::position_after;
-use super::slot_quorum::{Preferences, Role, SlotQuorum, is_enough, is_strict};
+use super::slot_quorum::{Preferences, Role, Roles, SlotQuorum, is_enough, is_strict};
 use crate::peers::health_view::ClusterHealthView;
 use crate::quorum::{Reachability, ReachabilityFn};
-use crate::topology::ring::Ring;
+use crate::topology::ring::{Placement, Ring};
+
+/// For how many placements the choice of sources is reused. A small cluster has no more than these.
+const REUSED_CHOICES_MAX: usize = 24;
 
 /// A node that is being scanned for a set of slots.
 #[derive(Clone, Debug)]
 pub(super) struct ScanSource {
     pub(super) role: Role,
     pub(super) slots: SlotSet,
+    direction: Direction,
     pub(super) entries: VecDeque<ScanEntry>,
     /// Where the next scan starts, or `None` if the node has returned all of its keys.
     pub(super) next_position: Option<Bytes>,
@@ -42,15 +47,14 @@ pub(super) struct ScanSource {
     pub(super) keys_per_prefix: u32,
     /// Whether any reply from this source has omitted tombstones.
     pub(super) has_omitted_tombstones: bool,
-    /// How many tombstones per slot the last scan was allowed to omit.
-    pub(super) omitted_tombstones_max: u32,
 }
 
 impl ScanSource {
-    fn new(role: Role, slots: SlotSet, from: Bytes) -> Self {
+    fn new(role: Role, slots: SlotSet, direction: Direction, from: Bytes) -> Self {
         Self {
             role,
             slots,
+            direction,
             entries: VecDeque::new(),
             next_position: Some(from),
             awaits_reply: false,
@@ -59,7 +63,6 @@ impl ScanSource {
             replaced_slots: SlotSet::NONE,
             keys_per_prefix: 1,
             has_omitted_tombstones: false,
-            omitted_tombstones_max: 0,
         }
     }
 
@@ -73,12 +76,9 @@ impl ScanSource {
         }
 
         self.has_omitted_tombstones |= page.has_omitted;
-        self.next_position = page.next.map(|next| next.max(position.clone()));
-        self.entries = page
-            .entries
-            .into_iter()
-            .filter(|entry| entry.key.as_bytes() >= &position[..])
-            .collect();
+        self.next_position = page.next;
+        self.entries = page.entries.into();
+        self.advance(Some(position));
         self.drop_unassigned_entries(ring);
     }
 
@@ -123,7 +123,7 @@ impl ScanSource {
         // They may belong to its remaining slots.
         if let Some(gap) = self.entries.iter().position(|entry| entry.skips && is_unassigned(entry))
         {
-            let next = position_after(&self.entries[gap].key);
+            let next = self.direction.past_key(&self.entries[gap].key);
             self.entries.truncate(gap);
             self.restart_from(next);
         }
@@ -133,7 +133,7 @@ impl ScanSource {
     /// Drops all entries, so that the next scan returns the keys that were skipped after `key`.
     pub(super) fn rescan_after(&mut self, key: &Key) {
         self.entries.clear();
-        self.restart_from(position_after(key));
+        self.restart_from(self.direction.past_key(key));
     }
 
     fn restart_from(&mut self, next: Bytes) {
@@ -141,7 +141,7 @@ impl ScanSource {
         self.keys_per_prefix = self.keys_per_prefix.saturating_mul(2);
     }
 
-    /// Drops the buffered entries before `position`, or all of them if it is `None`.
+    /// Drops the buffered entries up to `position`, or all of them if it is `None`.
     fn advance(&mut self, position: Option<&Bytes>) {
         let Some(position) = position else {
             self.entries.clear();
@@ -149,11 +149,12 @@ impl ScanSource {
             return;
         };
 
-        while self.entries.front().is_some_and(|entry| entry.key.as_bytes() < &position[..]) {
+        let is_passed = |entry: &ScanEntry| !self.direction.is_ahead(&entry.key, position);
+        while self.entries.front().is_some_and(is_passed) {
             self.entries.pop_front();
         }
         if let Some(next) = &mut self.next_position
-            && *next < *position
+            && self.direction.order(next, position).is_lt()
         {
             *next = position.clone();
         }
@@ -163,6 +164,7 @@ impl ScanSource {
 #[derive(Debug)]
 pub(super) struct ScanSources {
     level: Level,
+    direction: Direction,
     health_view: Arc<ClusterHealthView>,
     sources: Vec<ScanSource>,
     /// The late replies of sources that were replaced after a timeout.
@@ -175,9 +177,14 @@ pub(super) struct ScanSources {
 }
 
 impl ScanSources {
-    pub(super) fn new(level: Level, health_view: Arc<ClusterHealthView>) -> Self {
+    pub(super) fn new(
+        level: Level,
+        direction: Direction,
+        health_view: Arc<ClusterHealthView>,
+    ) -> Self {
         Self {
             level,
+            direction,
             health_view,
             sources: Vec::new(),
             spares: Vec::new(),
@@ -413,11 +420,26 @@ impl ScanSources {
         };
         let mut new_sources: BTreeMap<Role, SlotSet> = BTreeMap::new();
         let mut unavailable = SlotSet::NONE;
+        let mut choices: Vec<(&Placement, SlotQuorum, Option<Roles>)> = Vec::new();
 
         for slot in slots.iter() {
-            let placement = ring.placement(slot);
+            let placement = &**ring.placement(slot);
             let quorum = &mut self.slot_quorums[slot.index()];
-            let Some(new_roles) = quorum.choose_more(placement, &preferences) else {
+
+            // Choosing anew for each of the 256 slots would be much of a small listing's work.
+            let earlier = choices.iter().find(|(p, q, _)| *p == placement && q == quorum);
+            let choice = match earlier {
+                Some((_, _, choice)) => choice.clone(),
+                None => {
+                    let choice = quorum.choose_more(placement, &preferences);
+                    if choices.len() < REUSED_CHOICES_MAX {
+                        choices.push((placement, quorum.clone(), choice.clone()));
+                    }
+                    choice
+                }
+            };
+
+            let Some(new_roles) = choice else {
                 unavailable.insert(slot);
                 let fallbacks = placement.groups().filter_map(|group| group.fallback);
                 for node in placement.home_replicas().into_iter().chain(fallbacks) {
@@ -438,7 +460,7 @@ impl ScanSources {
         }
 
         for (role, slots) in new_sources {
-            self.sources.push(ScanSource::new(role, slots, position.clone()));
+            self.sources.push(ScanSource::new(role, slots, self.direction, position.clone()));
         }
         unavailable
     }

@@ -4,9 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use a3_types::{
-    Hlc, Level, NodeNum, PeerError, PendingChange, RecordInfo, ReplyError, ScanPage, ScanRequest,
-    Slot, SlotSet, TopologyChange, Version, WriterId,
+    Direction, Hlc, KeyRange, Level, NodeNum, PeerError, PendingChange, RecordInfo, ReplyError,
+    ScanPage, ScanRequest, Slot, SlotSet, TopologyChange, Version, WriterId,
 };
+use bytes::Bytes;
 use proptest::prelude::*;
 
 use super::*;
@@ -53,13 +54,13 @@ fn scan(from: &str, delimiter: &str, limit: u32) -> ScanRequest {
     ScanRequest {
         slots: Slot::all().collect(),
         prefix: Bytes::new(),
-        from: Bytes::copy_from_slice(from.as_bytes()),
+        range: KeyRange::default().rest_at(Bytes::copy_from_slice(from.as_bytes())),
         delimiter: Bytes::copy_from_slice(delimiter.as_bytes()),
         samples: 1,
         limit,
         values: false,
         now: Hlc::from_ms(NOW),
-        omitted_max: 0,
+        omits_tombstones: false,
         omits_huge: false,
     }
 }
@@ -68,7 +69,7 @@ pub(super) fn request(prefix: &str, delimiter: &str, limit: usize) -> ListReques
     ListRequest {
         prefix: Bytes::copy_from_slice(prefix.as_bytes()),
         delimiter: Bytes::copy_from_slice(delimiter.as_bytes()),
-        from: Bytes::new(),
+        range: KeyRange::default(),
         limit,
         values: false,
         partial: false,
@@ -87,7 +88,7 @@ fn replica_returns_one_live_key_per_common_prefix() {
         ("c", true),
         ("d/1", true),
     ];
-    let rows = || rows.map(|(name, live)| (key(name), Some(outline(1, live))));
+    let rows = || rows.map(|(name, live)| (key(name), Some(outline(1, live)))).into_iter();
     let page_of = |scan: &ScanRequest| {
         let page = scan_rows(rows(), scan);
         let names: Vec<String> = page
@@ -132,6 +133,8 @@ pub(super) struct Replica {
     /// Every scan times out, and the replica never replies.
     is_paused: bool,
     doubtful: SlotSet,
+    /// The replica ignores upper bounds, as one of 0.13.0 does.
+    ignores_before: bool,
 }
 
 /// Each key with its versions, the newest last. A version has three parts: whether it is a value,
@@ -162,7 +165,11 @@ impl World {
             .iter()
             .filter(|(key, _)| here(key))
             .map(|(key, copy)| (key.clone(), copy.clone()));
-        let page = scan_rows(rows, &to_send.scan);
+        let mut scan = to_send.scan.clone();
+        if replica.ignores_before {
+            scan.range.before = None;
+        }
+        let page = scan_rows(rows, &scan);
         Ok(ScanPage { doubtful: replica.doubtful, ..page })
     }
 
@@ -222,10 +229,10 @@ impl World {
         let mut keys = Vec::new();
         let mut prefixes = Vec::new();
         let mut strict = true;
-        let mut from = request.from.clone();
+        let mut range = request.range.clone();
 
         loop {
-            let page = self.page(ListRequest { from: from.clone(), ..request.clone() })?;
+            let page = self.page(ListRequest { range: range.clone(), ..request.clone() })?;
             assert!(page.items.len() + page.common_prefixes.len() <= request.limit);
             let is_covered = page.is_covered(request.level);
             for item in &page.items {
@@ -240,8 +247,8 @@ impl World {
             prefixes.extend(page.common_prefixes);
             strict &= page.strict;
             let Some(next) = page.next else { return Ok((keys, prefixes, strict)) };
-            assert!(next > from, "each page makes progress");
-            from = next;
+            assert!(range.direction.order(&range.start(), &next).is_lt(), "no progress");
+            range = range.rest_at(next);
         }
     }
 
@@ -253,7 +260,8 @@ impl World {
             let bytes = key.as_bytes();
             if !outline.is_live(Hlc::from_ms(NOW))
                 || !bytes.starts_with(&request.prefix)
-                || bytes < &request.from[..]
+                || bytes < &request.range.from[..]
+                || request.range.before.as_ref().is_some_and(|before| bytes >= &before[..])
             {
                 continue;
             }
@@ -262,7 +270,13 @@ impl World {
                 None => keys.push(key.clone()),
             }
         }
-        (keys, prefixes.into_iter().collect())
+
+        let mut prefixes = Vec::from_iter(prefixes);
+        if request.range.direction == Direction::Reverse {
+            keys.reverse();
+            prefixes.reverse();
+        }
+        (keys, prefixes)
     }
 }
 
@@ -297,12 +311,16 @@ pub(super) fn keys() -> impl Strategy<Value = Keys> {
 
 pub(super) fn list_request() -> impl Strategy<Value = ListRequest> {
     let delimiter = prop::sample::select(vec!["", "/", "b", "/a"]);
-    ("[ab/]{0,2}", delimiter, 1usize..12, "[ab/]{0,2}").prop_map(
-        |(prefix, delimiter, limit, from)| ListRequest {
-            from: Bytes::from(from),
-            ..request(&prefix, delimiter, limit)
+    let range = ("[ab/]{0,2}", prop::option::of("[ab/]{1,3}"), any::<bool>()).prop_map(
+        |(from, before, is_reverse)| KeyRange {
+            from: from.into(),
+            before: before.map(Bytes::from),
+            direction: Direction::from_reverse(is_reverse),
         },
-    )
+    );
+    ("[ab/]{0,2}", delimiter, 1usize..12, range).prop_map(|(prefix, delimiter, limit, range)| {
+        ListRequest { range, ..request(&prefix, delimiter, limit) }
+    })
 }
 
 proptest! {
@@ -322,6 +340,19 @@ proptest! {
         if strict || u16::from(rf) == members {
             prop_assert_eq!((found, prefixes), world.model(&request));
         }
+    }
+
+    #[test]
+    fn forward_listing_keeps_its_bounds_if_a_replica_ignores_them(
+        keys in keys(),
+        mut request in list_request(),
+    ) {
+        request.range.direction = Direction::Forward;
+        let mut world = world(3, 2, keys, Vec::new());
+        world.replicas.get_mut(&NodeNum(2)).unwrap().ignores_before = true;
+
+        let (found, prefixes, _) = world.all(&request).unwrap();
+        prop_assert_eq!((found, prefixes), world.model(&request));
     }
 
     /// One of three copies is down, fails later, has damaged rows, or reports doubtful slots.
@@ -550,8 +581,12 @@ fn page_stops_after_its_limit_of_examined_keys() {
 #[test]
 fn page_after_the_prefix_is_empty_without_a_scan() {
     let mut world = world(3, 2, names(20), Vec::new());
-    let page =
-        world.page(ListRequest { from: Bytes::from_static(b"z"), ..request("k", "", 10) }).unwrap();
+    let page = world
+        .page(ListRequest {
+            range: KeyRange::default().rest_at("z".into()),
+            ..request("k", "", 10)
+        })
+        .unwrap();
     assert_eq!((page.items.len(), page.next, world.scans), (0, None, 0));
 }
 
@@ -607,7 +642,7 @@ fn page_keeps_listed_keys_after_a_topology_change() {
     world.ring = moving(3, 1);
     let mut in_flight = machine.restart(Arc::clone(&world.ring), &all_reachable);
     assert!(
-        in_flight.iter().all(|to_send| to_send.scan.from > Bytes::new()),
+        in_flight.iter().all(|to_send| to_send.scan.range.from > Bytes::new()),
         "not from the beginning"
     );
     while machine.state() == ListingState::Waiting {

@@ -1,7 +1,8 @@
 //! Tests for listings that run into so many tombstones that replicas start to omit them.
 
-use a3_types::NodeNum;
 use a3_types::limits::SCAN_ROWS_MAX;
+use a3_types::{KeyRange, NodeNum};
+use bytes::Bytes;
 use proptest::prelude::*;
 
 use super::tests::{Keys, World, key, keys, list_request, outline, request, world};
@@ -53,8 +54,11 @@ proptest! {
 
     #[test]
     fn omitting_tombstones_does_not_change_the_listing(keys in keys(), request in list_request()) {
+        let mut keys = keys;
+        keys.extend((0..2 * SCAN_ROWS_MAX).map(|n| (format!("~{n:05}"), vec![(false, 0, 9)])));
         let mut world = with_leading_tombstones(keys, 2 * SCAN_ROWS_MAX, (3, 3));
-        let request = ListRequest { prefix: Bytes::new(), from: Bytes::new(), ..request };
+        let range = KeyRange { direction: request.range.direction, ..KeyRange::default() };
+        let request = ListRequest { prefix: Bytes::new(), range, ..request };
         let (found, prefixes, _) = world.all(&request).unwrap();
         prop_assert_eq!((found, prefixes), world.model(&request));
     }

@@ -29,7 +29,7 @@
 //!   verified.
 //! - A non-empty directory is rejected and left unchanged. Nothing is created if the backup is not
 //!   a file or is inside that directory.
-//! - The expiry and tombstone lists have no checksums, so they are rebuilt from the records.
+//! - The lists of expiries, tombstones and keys are rebuilt from the records.
 //! - When root restores into another user's directory, that user becomes the owner of the new
 //!   files.
 //! - The directory is marked as secured if the backup is or contains access tokens, or if the
@@ -61,6 +61,7 @@ use crate::database::files::sync_directory;
 use crate::database::migrations::{self, MigrationError};
 use crate::database::schema::{self, SCHEMA_VERSION};
 use crate::engine::expiry;
+use crate::key_list::rebuild::rebuild;
 use crate::startup::data_dir::{
     CA_IDS_FILE, DATABASE_FILE, DataDir, LOCK_FILE, RESTORE_MARKER_FILE, set_secured,
 };
@@ -372,10 +373,15 @@ impl Restore<'_> {
             conn.execute_batch("DROP TABLE backup").map_err(|e| self.classify_error(e))?;
         }
 
-        migrations::migrate(conn).map_err(|error| match error {
+        // The list of keys is rebuilt later, once the records have been verified.
+        migrations::migrate(conn, None).map_err(|error| match error {
             MigrationError::NewerSchema { found } => {
                 RestoreError::NewerSchema { path: self.options.file.clone(), found }
             }
+            MigrationError::Space(reason) => RestoreError::Sqlite {
+                path: self.database_path.to_owned(),
+                reason: reason.to_string(),
+            },
             MigrationError::Sqlite(error) => self.classify_error(error),
         })
     }
@@ -421,7 +427,7 @@ impl Restore<'_> {
             topology: next_topology.as_ref(),
         };
         delete_promises(&conn, &retention).map_err(|e| self.sqlite_error(&e))?;
-        rebuild_expiry_and_tombstone_lists(&conn, TokenSeed::for_cluster(metadata.cluster))
+        rebuild_lists(&conn, TokenSeed::for_cluster(metadata.cluster))
             .map_err(|e| self.sqlite_error(&e))?;
 
         // Backups of releases up to 0.13.0 do not say whether the node was secured, but only a
@@ -529,9 +535,9 @@ fn random_writer_number(next: WriterId, entropy: &dyn Entropy) -> WriterId {
     WriterId(next.0 + entropy.below(range.into()) as u32)
 }
 
-/// Rebuilds the expiry and tombstone lists from the records in one transaction, since there is no
-/// way to tell whether the old lists are complete.
-fn rebuild_expiry_and_tombstone_lists(conn: &Connection, seed: TokenSeed) -> rusqlite::Result<()> {
+/// Rebuilds the lists of expiries, tombstones and keys from the records in one transaction, since
+/// there is no way to tell whether the old lists are complete.
+fn rebuild_lists(conn: &Connection, seed: TokenSeed) -> rusqlite::Result<()> {
     let transaction = conn.unchecked_transaction()?;
     transaction.execute_batch(
         "DELETE FROM ends; DELETE FROM tombstones; INSERT INTO tombstones \
@@ -539,6 +545,7 @@ fn rebuild_expiry_and_tombstone_lists(conn: &Connection, seed: TokenSeed) -> rus
          WHERE value IS NULL AND large IS NULL;",
     )?;
     fill_expiry_list(&transaction, seed)?;
+    rebuild(&transaction, &transaction, seed)?;
     transaction.commit()
 }
 

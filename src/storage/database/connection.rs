@@ -8,7 +8,7 @@ use rusqlite::config::DbConfig;
 use rusqlite::{Connection, OpenFlags};
 
 use super::files::is_non_empty;
-use super::migrations::{self, MigrationError};
+use super::migrations::MigrationError;
 use super::schema::SCHEMA_VERSION;
 
 /// Which failures an acknowledged write survives.
@@ -26,7 +26,7 @@ pub enum SyncMode {
 /// The purpose of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Role {
-    /// Applies all writes. Opening this connection also creates the file and migrates its schema.
+    /// Applies all writes. Opening this connection also creates the file.
     Writer(SyncMode),
     /// Serves reads, through a memory-mapped file.
     Reader,
@@ -52,13 +52,13 @@ const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
 /// meantime.
 const CHECKPOINT_BUSY_TIMEOUT: Duration = Duration::from_millis(100);
 
-pub(crate) fn open(path: &Path, role: Role) -> Result<Connection, MigrationError> {
+pub(crate) fn open(path: &Path, role: Role) -> rusqlite::Result<Connection> {
     let access = match role {
         Role::Writer(_) => OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_CREATE,
         Role::Checkpointer => OpenFlags::SQLITE_OPEN_READ_WRITE,
         Role::Reader | Role::UnmappedReader => OpenFlags::SQLITE_OPEN_READ_ONLY,
     };
-    let mut conn = Connection::open_with_flags(path, access | OpenFlags::SQLITE_OPEN_NO_MUTEX)?;
+    let conn = Connection::open_with_flags(path, access | OpenFlags::SQLITE_OPEN_NO_MUTEX)?;
 
     // If the database fails its startup checks, the log that a crash left behind must survive,
     // because someone may yet put the right database back.
@@ -73,7 +73,7 @@ pub(crate) fn open(path: &Path, role: Role) -> Result<Connection, MigrationError
     } else {
         BUSY_TIMEOUT
     })?;
-    conn.set_prepared_statement_cache_capacity(48);
+    conn.set_prepared_statement_cache_capacity(64);
     let cache_kib = if let Role::Writer(_) = role { WRITER_CACHE_KIB } else { CACHE_KIB };
     // SQLite interprets a negative size as KiB instead of pages.
     conn.pragma_update(None, "cache_size", -cache_kib)?;
@@ -92,9 +92,6 @@ pub(crate) fn open(path: &Path, role: Role) -> Result<Connection, MigrationError
             conn.pragma_update(None, "journal_mode", "WAL")?;
             // Checkpoints are left to the checkpointer thread.
             conn.pragma_update(None, "wal_autocheckpoint", 0)?;
-
-            set_synchronous(&conn, SyncMode::Full)?;
-            migrations::migrate(&mut conn)?;
             set_synchronous(&conn, durability)?;
         }
         Role::Checkpointer => {

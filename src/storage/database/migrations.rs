@@ -5,9 +5,17 @@
 //! - A file with a newer schema is rejected and left unchanged, because an older release could not
 //!   uphold the guarantees of the newer one.
 
+use std::path::Path;
+
+use a3_types::{SlotSet, TokenSeed};
 use rusqlite::{Connection, TransactionBehavior};
 
+use super::connection::{self, Role};
 use super::schema::{self, MIGRATIONS, SCHEMA_VERSION};
+use crate::key_list;
+use crate::key_list::rebuild::{self, LackOfSpace};
+
+const FIRST_SCHEMA_WITH_KEY_LIST: u32 = 11;
 
 /// Why a file could not be migrated. The file is unchanged.
 #[derive(Debug, thiserror::Error)]
@@ -15,12 +23,19 @@ pub(crate) enum MigrationError {
     #[error("the file has schema {found}, but this release only supports up to {SCHEMA_VERSION}")]
     NewerSchema { found: u32 },
     #[error(transparent)]
+    Space(#[from] LackOfSpace),
+    #[error(transparent)]
     Sqlite(#[from] rusqlite::Error),
 }
 
 /// Migrates the file to [`SCHEMA_VERSION`] in one transaction. After a crash it has the old
 /// schema or the new one. Also removes any additions by a user that conflict with the schema.
-pub(crate) fn migrate(conn: &mut Connection) -> Result<(), MigrationError> {
+///
+/// Without the `seed` of the cluster's tokens, the list of keys is left for a scrub to fill.
+pub(crate) fn migrate(
+    conn: &mut Connection,
+    seed: Option<TokenSeed>,
+) -> Result<(), MigrationError> {
     let found: u32 = conn.pragma_query_value(None, "user_version", |row| row.get(0))?;
     if found > SCHEMA_VERSION {
         return Err(MigrationError::NewerSchema { found });
@@ -34,8 +49,31 @@ pub(crate) fn migrate(conn: &mut Connection) -> Result<(), MigrationError> {
     for migration in MIGRATIONS.iter().skip(found as usize) {
         transaction.execute_batch(migration)?;
     }
+    if (1..FIRST_SCHEMA_WITH_KEY_LIST).contains(&found) {
+        fill_key_list(&transaction, seed)?;
+    }
     transaction.pragma_update(None, "user_version", SCHEMA_VERSION)?;
     transaction.commit()?;
+    Ok(())
+}
+
+fn fill_key_list(conn: &Connection, seed: Option<TokenSeed>) -> Result<(), MigrationError> {
+    let Some((seed, path)) = seed.zip(conn.path()) else {
+        if conn.prepare("SELECT 1 FROM records")?.exists([])? {
+            key_list::mark_unlisted(conn, SlotSet::ALL)?;
+        }
+        return Ok(());
+    };
+
+    let reader = connection::open(Path::new(path), Role::UnmappedReader)?;
+    rebuild::check_space(&reader)?;
+
+    tracing::info!("upgrading the database, which takes a few seconds per million keys");
+    let unlisted = rebuild::rebuild(conn, &reader, seed)?;
+    if !unlisted.is_empty() {
+        let slots = unlisted.count();
+        tracing::warn!(slots, "some slots have damaged records, and are not listed until a scrub");
+    }
     Ok(())
 }
 
@@ -46,10 +84,10 @@ mod tests {
     #[test]
     fn empty_database_is_migrated_once() {
         let mut conn = Connection::open_in_memory().unwrap();
-        migrate(&mut conn).unwrap();
+        migrate(&mut conn, None).unwrap();
         conn.execute("INSERT INTO facts VALUES ('x', x'', 0)", []).unwrap();
 
-        migrate(&mut conn).unwrap();
+        migrate(&mut conn, None).unwrap();
 
         let facts: u32 =
             conn.query_row("SELECT count(*) FROM facts", [], |row| row.get(0)).unwrap();
@@ -67,7 +105,7 @@ mod tests {
             conn.pragma_update(None, "user_version", from).unwrap();
             conn.execute("INSERT INTO facts VALUES ('x', x'', 0)", []).unwrap();
 
-            migrate(&mut conn).unwrap();
+            migrate(&mut conn, None).unwrap();
 
             let count = |table| -> u32 {
                 conn.query_row(&format!("SELECT count(*) FROM {table}"), [], |row| row.get(0))
@@ -91,7 +129,7 @@ mod tests {
     #[test]
     fn schema_is_intact_again_after_a_rename_is_undone() {
         let mut conn = Connection::open_in_memory().unwrap();
-        migrate(&mut conn).unwrap();
+        migrate(&mut conn, None).unwrap();
 
         conn.execute_batch("ALTER TABLE records RENAME TO other").unwrap();
         assert!(!schema::is_intact(&conn).unwrap());
@@ -105,7 +143,7 @@ mod tests {
         let mut conn = Connection::open_in_memory().unwrap();
         conn.pragma_update(None, "user_version", SCHEMA_VERSION + 1).unwrap();
 
-        let error = migrate(&mut conn).unwrap_err();
+        let error = migrate(&mut conn, None).unwrap_err();
         assert!(
             matches!(error, MigrationError::NewerSchema { found } if found == SCHEMA_VERSION + 1)
         );

@@ -8,6 +8,7 @@ use a3_types::{ClusterId, NodeNum};
 use super::migrations::MigrationError;
 use super::schema;
 use crate::database::batch_error::indicates_damage_or_bad_schema;
+use crate::key_list::rebuild::LackOfSpace;
 
 /// Why a store could not be opened. The data directory is unchanged unless the error is `Io`,
 /// `Sqlite` or `Threads`.
@@ -33,6 +34,12 @@ pub enum OpenError {
         path.display(), supported = schema::SCHEMA_VERSION
     )]
     NewerSchema { path: PathBuf, found: u32 },
+    #[error(
+        "{}: cannot upgrade the database: {reason}. The data is unchanged, so make room on the \
+         disk, or start the previous release again",
+        path.display()
+    )]
+    NoSpaceToUpgrade { path: PathBuf, reason: LackOfSpace },
     #[error("{}: cannot load the identity of this data directory: {reason}", path.display())]
     Identity { path: PathBuf, reason: String },
     #[error(
@@ -63,6 +70,9 @@ impl OpenError {
         match error {
             MigrationError::NewerSchema { found } => {
                 Self::NewerSchema { path: path.to_owned(), found }
+            }
+            MigrationError::Space(reason) => {
+                Self::NoSpaceToUpgrade { path: path.to_owned(), reason }
             }
             MigrationError::Sqlite(error) => Self::sqlite(path, &error),
         }

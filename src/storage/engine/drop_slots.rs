@@ -28,6 +28,7 @@ use rusqlite::{Connection, OptionalExtension, params};
 
 use super::{Batch, MutationOutcome, STEP_BYTES_MAX};
 use crate::index::hashtree::HashTreeChange;
+use crate::key_list;
 use crate::tables::register::{self, RegisterHead};
 use crate::tables::row::{self, LoadedRow};
 use crate::tables::slot_count::{RowSize, SlotCount};
@@ -63,6 +64,7 @@ impl Batch<'_> {
         if !has_more {
             // Any entries still in the tombstone list were left behind by damaged records.
             conn.prepare_cached("DELETE FROM tombstones WHERE slot = ?1")?.execute([slot.0])?;
+            key_list::mark_listed(conn, slot)?;
             self.drop_floor(slot)?;
         }
         Ok(MutationOutcome::DroppedPart(dropped, has_more))
@@ -81,13 +83,29 @@ impl Batch<'_> {
         }
 
         // The row is damaged, so recount every slot that it may have belonged to.
-        let delete = "DELETE FROM records WHERE slot = ?1 AND key = ?2";
-        self.engine.conn.prepare_cached(delete)?.execute(params![stored_slot, raw_key])?;
+        self.delete_damaged_row(seed, stored_slot, &raw_key)?;
         let mut count = SlotCount::default();
         count.add(size, -1);
         self.invalidate_hashes(u8::try_from(stored_slot).map_or(slot, Slot), count);
         self.invalidate_hashes(slot, SlotCount::default());
         self.invalidate_hashes(token.slot(), SlotCount::default());
+        Ok(())
+    }
+
+    fn delete_damaged_row(
+        &self,
+        seed: TokenSeed,
+        stored_slot: i64,
+        raw_key: &[u8],
+    ) -> rusqlite::Result<()> {
+        let conn = &self.engine.conn;
+        conn.prepare_cached("DELETE FROM records WHERE slot = ?1 AND key = ?2")?
+            .execute(params![stored_slot, raw_key])?;
+
+        // The entry with a stray row's key may belong to an intact row in another slot.
+        if i64::from(seed.token(raw_key).slot().0) == stored_slot {
+            key_list::set_entry(conn, raw_key, None)?;
+        }
         Ok(())
     }
 
@@ -218,8 +236,7 @@ impl Batch<'_> {
             });
             let Some(Some(size)) = size.optional()? else { continue };
 
-            conn.prepare_cached("DELETE FROM records WHERE slot = ?1 AND key = ?2")?
-                .execute(primary_key)?;
+            self.delete_damaged_row(seed, *stored_slot, raw_key)?;
             let mut count = SlotCount::default();
             count.add(size, -1);
             self.invalidate_hashes(u8::try_from(*stored_slot).map_or(slot, Slot), count);

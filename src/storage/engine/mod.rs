@@ -15,6 +15,7 @@ mod ballots;
 pub(crate) mod drop_slots;
 pub(crate) mod expiry;
 mod hints;
+mod key_list;
 mod mutation;
 mod purge;
 mod register_copies;
@@ -32,12 +33,13 @@ use a3_ports::{
 };
 use a3_protocol::fallback::HandoffFloors;
 use a3_protocol::replica::{self, WriteRule};
-use a3_types::{Floor, Key, KeyChange, NodeNum, Record, Slot, SlotFloor, Token};
+use a3_types::{Floor, Key, KeyChange, NodeNum, Record, Slot, SlotFloor, Token, TokenSeed};
 use rusqlite::{CachedStatement, Connection, params};
 
 use super::database::batch_error::{BatchError, indicates_damage};
 use super::database::connection::{self, Role, SyncMode};
 use super::database::files::is_quota_exhausted;
+use super::database::migrations;
 use super::database::schema::{self, SCHEMA_VERSION};
 use super::index::cache::RecordCache;
 use super::index::counters::{CounterChanges, Counters, HintCounters};
@@ -80,8 +82,8 @@ pub struct Engine {
 }
 
 impl Engine {
-    /// Opens a database file and migrates its schema. The path `:memory:` opens a private in-memory
-    /// database.
+    /// Opens a database file that belongs to no cluster yet, or to an unknown one. The path
+    /// `:memory:` opens a private in-memory database.
     ///
     /// # Errors
     /// Fails if the file is not a database, was written by a newer release, or is not writable.
@@ -91,9 +93,22 @@ impl Engine {
         durability: SyncMode,
         hint_bytes_max: u64,
     ) -> Result<Self, OpenError> {
+        Self::open_with_seed(path, None, node, durability, hint_bytes_max)
+    }
+
+    /// Opens a database file and migrates its schema, which takes the seed of the cluster's tokens.
+    pub(crate) fn open_with_seed(
+        path: &Path,
+        seed: Option<TokenSeed>,
+        node: NodeNum,
+        durability: SyncMode,
+        hint_bytes_max: u64,
+    ) -> Result<Self, OpenError> {
         let sqlite_error = |e: rusqlite::Error| OpenError::sqlite(path, &e);
-        let migration_error = |e| OpenError::migration(path, e);
-        let conn = connection::open(path, Role::Writer(durability)).map_err(migration_error)?;
+        let mut conn =
+            connection::open(path, Role::Writer(SyncMode::Full)).map_err(sqlite_error)?;
+        migrations::migrate(&mut conn, seed).map_err(|e| OpenError::migration(path, e))?;
+        connection::set_synchronous(&conn, durability).map_err(sqlite_error)?;
 
         let hints = HintCounters::load(&conn).map_err(sqlite_error)?;
         let floors = FloorTable::load(&conn).map_err(|e| OpenError::damaged(path, &e))?;
@@ -433,6 +448,10 @@ impl<'e> Batch<'e> {
             Mutation::Discard { seed, slot, rows } => {
                 self.delete_damaged(*seed, *slot, rows).map(Dropped)
             }
+            Mutation::MendKeyList { seed, keys, listed_slot } => {
+                self.mend_key_list(*seed, keys, *listed_slot).map(Dropped)
+            }
+            Mutation::RebuildKeyList(seed) => self.rebuild_key_list(*seed).map(done),
             Mutation::ExpireDue { now, limit } => self.expire_due(*now, *limit),
         }
     }
@@ -537,7 +556,8 @@ impl<'e> Batch<'e> {
         self.update_index(token, key, Some(old), None)
     }
 
-    /// Updates the expiry list, tombstone list, counters and cache when `new` replaces `old`.
+    /// Updates the lists of expiries, tombstones and keys, the counters and the cache when `new`
+    /// replaces `old`.
     fn update_index(
         &mut self,
         token: Token,
@@ -549,6 +569,7 @@ impl<'e> Batch<'e> {
         self.record_disk_change(key, None, new);
         self.update_expiry(token, key, stored, new)?;
         self.update_tombstones(token, key, stored, new)?;
+        self.update_key_list(key, old, new)?;
         self.counter_changes.row_changes.push(HashTreeChange::new(token, key, old, new));
         if self.engine.cache.invalidate(key) {
             self.cached_rows.push((key.clone(), new.cloned()));

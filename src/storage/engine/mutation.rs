@@ -106,6 +106,13 @@ pub enum Mutation {
         slot: Slot,
         rows: Vec<(i64, Vec<u8>)>,
     },
+    /// Makes the list of keys agree with the rows of these keys, and marks a slot as fully listed.
+    MendKeyList {
+        seed: TokenSeed,
+        keys: Vec<Key>,
+        listed_slot: Option<Slot>,
+    },
+    RebuildKeyList(TokenSeed),
 }
 
 impl Mutation {
@@ -190,6 +197,8 @@ impl Mutation {
             | Mutation::Purge { .. }
             | Mutation::DropCovered { .. }
             | Mutation::DropRedundantRegisterValues
+            | Mutation::MendKeyList { .. }
+            | Mutation::RebuildKeyList(_)
             | Mutation::Discard { .. } => false,
         }
     }
@@ -201,7 +210,7 @@ pub enum MutationOutcome {
     /// The replica's reply to a `Write`, `Hint`, `Prepare`, `Accept` or `Remember`.
     Reply(ReplicaReply),
     /// For `DropHints`, `DropCovered`, `ExpireResults` and `Discard`: the number of deleted
-    /// rows.
+    /// rows. For `MendKeyList`: the number of mended keys.
     Dropped(u64),
     /// For `DropSlot`: the number of deleted records and registers, and whether there may be more.
     DroppedPart(u64, bool),

@@ -8,7 +8,8 @@
 //! | a log that `sqlite3` has merged | the instance continues | `data_dir/log_link.rs` |
 //! | a lost database or log | the database is *unusable* | `data_dir/problem.rs` |
 //! | an older database beside a log | the database is *unusable* | `data_dir/file_mark.rs` |
-//! | a damaged page or schema | the database is *unusable* | `page_check.rs` |
+//! | a damaged page in the list of keys | the list is rebuilt | `key_list.rs` |
+//! | another damaged page or schema | the database is *unusable* | `page_check.rs` |
 //! | a lost log, and `accept-loss` | the instance continues | `data_dir/mod.rs` |
 //! | unusable, no other members | the start fails | `data_dir/succession.rs` |
 //! | unusable, with other members | a successor gets a scratch store | `data_dir/succession.rs` |
@@ -20,6 +21,7 @@
 
 pub(crate) mod data_dir;
 pub(crate) mod identity;
+mod key_list;
 pub(crate) mod page_check;
 pub(crate) mod renewal;
 
@@ -30,7 +32,7 @@ use std::path::{Path, PathBuf};
 
 use a3_ports::Entropy;
 use a3_types::memory::MemoryPlan;
-use a3_types::{Identity, NodeNum, PrefixRules, Renewal};
+use a3_types::{Identity, NodeNum, PrefixRules, Renewal, TokenSeed};
 use rusqlite::{Connection, ErrorCode};
 use rustix::fs::{FlockOperation, fcntl_lock};
 
@@ -86,11 +88,12 @@ pub(crate) fn open(
     entropy: &dyn Entropy,
 ) -> Result<(Identity, Engine, CheckOutcome), OpenError> {
     let identity = dir.start_next_generation(options.node, now_ms, entropy)?;
+    let seed = identity.cluster.map(TokenSeed::for_cluster);
 
     // Recovering from a disk rollback deletes state that the engine has already loaded, so the
     // database is reopened in that case.
     let result = apply_rollback_recovery(dir, options, &identity)
-        .and_then(|()| open_checked(dir, options, identity.has_peers()));
+        .and_then(|()| open_checked(dir, options, identity.has_peers(), seed));
     let (mut identity, (engine, checks)) = match result {
         Ok(checked) => (renewal::renewed_identity(identity, entropy), checked),
         Err(OpenError::Damaged { mut reason, .. }) if dir.problem().is_none() => {
@@ -99,7 +102,7 @@ pub(crate) fn open(
             }
             let problem = DatabaseProblem::FoundAtStartup(reason);
             let identity = dir.start_new_instance(&identity, problem, now_ms, entropy)?;
-            (identity, open_checked(dir, options, true)?)
+            (identity, open_checked(dir, options, true, seed)?)
         }
         Err(error) => return Err(error),
     };
@@ -144,7 +147,8 @@ fn apply_rollback_recovery(
 ) -> Result<(), OpenError> {
     match &identity.renewal {
         Some(Renewal::Forget { keeps_instance_above, only_copies }) => {
-            let (engine, _) = open_checked(dir, options, identity.has_peers())?;
+            let seed = identity.cluster.map(TokenSeed::for_cluster);
+            let (engine, _) = open_checked(dir, options, identity.has_peers(), seed)?;
             renewal::forget_promises(
                 &dir.database_path(),
                 &engine.conn,
@@ -166,6 +170,7 @@ fn open_checked(
     dir: &DataDir,
     options: &Options,
     replaceable: bool,
+    seed: Option<TokenSeed>,
 ) -> Result<(Engine, CheckOutcome), OpenError> {
     let path = dir.database_path();
     let damaged = |reason: String| OpenError::Damaged { path: path.clone(), reason };
@@ -204,8 +209,8 @@ fn open_checked(
     }
 
     let had_log = dir.has_valid_log();
-    let engine = match Engine::open(&path, options.node, options.durability, options.hint_bytes_max)
-    {
+    let Options { node, durability, hint_bytes_max, .. } = *options;
+    let engine = match Engine::open_with_seed(&path, seed, node, durability, hint_bytes_max) {
         Err(OpenError::NewerSchema { found, .. })
             if last_run.schema_version.is_some_and(|written| written != found) =>
         {
@@ -216,8 +221,12 @@ fn open_checked(
         result => result?,
     };
 
-    let check_pages =
-        replaceable && bytes > 0 && page_check::is_checked_at_startup(bytes, last_run.running);
+    let is_small = bytes > 0 && page_check::is_checked_at_startup(bytes, last_run.running);
+    if is_small && let Some(seed) = seed {
+        key_list::check_pages(&engine.conn, &path, seed);
+    }
+
+    let check_pages = replaceable && is_small;
     match page_check::check_contents(&engine.conn, check_pages) {
         Ok(None) => {
             let are_checked = check_pages || !replaceable || bytes == 0;

@@ -1,8 +1,9 @@
 //! Implements the [`HashTreeStore`] port.
 
-use a3_ports::{HashTreeStore, LeafContents, RecordPage, StoreFuture};
+use a3_ports::{HashTreeStore, LeafContents, RecordPage, StoreError, StoreFuture};
 use a3_types::{HashSum, Key, Leaf, Slot, SlotSet};
-use futures_util::FutureExt;
+use futures_util::stream::{self, BoxStream};
+use futures_util::{FutureExt, StreamExt};
 
 use super::{SqliteStore, token_seed};
 use crate::engine::Mutation;
@@ -51,6 +52,22 @@ impl HashTreeStore for SqliteStore {
             return std::future::ready(Ok(0)).boxed();
         };
         dropped_row_count(self.mutate(Mutation::Discard { seed, slot, rows }))
+    }
+
+    fn check_key_list(&self) -> BoxStream<'static, Result<u64, StoreError>> {
+        match token_seed(&self.identity.lock()) {
+            Some(seed) => self.check_key_list_in_steps(seed),
+            None => stream::empty().boxed(),
+        }
+    }
+
+    fn rebuild_key_list_if_damaged(&self) -> StoreFuture<bool> {
+        if self.status.metrics.is_key_list_damaged()
+            && let Some(seed) = token_seed(&self.identity.lock())
+        {
+            return self.rebuild_key_list(seed);
+        }
+        std::future::ready(Ok(false)).boxed()
     }
 
     fn quarantine_database(&self, damage: &str) {

@@ -3,6 +3,7 @@
 
 mod hashtree;
 mod hints;
+mod key_list;
 mod node_state;
 mod purge;
 mod records;
@@ -105,9 +106,8 @@ impl SqliteStore {
             .with_cache(options.cache_bytes_max)
             .with_result_log(options.memory.result_index_bytes / result_log::ENTRY_BYTES);
 
-        let connect = |role| {
-            connection::open(&database, role).map_err(|e| OpenError::migration(&database, e))
-        };
+        let connect =
+            |role| connection::open(&database, role).map_err(|e| OpenError::sqlite(&database, &e));
         let conns = Connections {
             readers: (0..reader_count())
                 .map(|_| connect(pages.reader_role))

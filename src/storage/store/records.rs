@@ -81,7 +81,7 @@ impl RecordStore for SqliteStore {
     fn scan(&self, scan: ScanRequest) -> StoreFuture<ScanPage> {
         let counters = self.counters.clone();
         let identity = self.identity.clone();
-        let skips_tombstones = scan.omitted_max > 0;
+        let lists_folders = !scan.delimiter.is_empty();
         let read = move |conn: &_, metrics: &_| {
             scan::read_page(
                 conn,
@@ -92,7 +92,7 @@ impl RecordStore for SqliteStore {
             )
         };
 
-        if skips_tombstones {
+        if lists_folders {
             Box::pin(self.read_pool.clone().read_slow(read))
         } else {
             self.read_pool.read(read)

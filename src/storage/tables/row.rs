@@ -78,16 +78,21 @@ pub(crate) const SELECT_RECORD_WITHOUT_LARGE_VALUE: &str = select_unless_large!(
     ", l.id FROM records r LEFT JOIN large_values l ON l.id = r.large \
      WHERE r.slot = ?1 AND r.key = ?2"
 );
-const SELECT_METADATA: &str = select_metadata!(" FROM records r WHERE r.slot = ?1 AND r.key = ?2");
+pub(crate) const SELECT_METADATA: &str =
+    select_metadata!(" FROM records r WHERE r.slot = ?1 AND r.key = ?2");
 
 /// Selects the records after a given slot and key, continuing into later slots. Large values are
 /// omitted, so a record is complete only if [`COLUMN_LARGE_VALUE_ID`] is NULL.
 pub(crate) const SCAN_METADATA_AFTER: &str = select_metadata!(
     ", r.key, r.slot FROM records r WHERE (r.slot, r.key) > (?1, ?2) ORDER BY r.slot, r.key"
 );
-/// Like [`SCAN_METADATA_AFTER`], but includes the row at the starting position.
-pub(crate) const SCAN_METADATA_FROM: &str = select_metadata!(
-    ", r.key, r.slot FROM records r WHERE (r.slot, r.key) >= (?1, ?2) ORDER BY r.slot, r.key"
+/// Selects the records of a slot and all later ones. SQLite checks a bound of two columns against
+/// every row, but this one only at the start, so it skips no row whose slot column is damaged.
+pub(crate) const SCAN_METADATA_FROM_SLOT: &str =
+    select_metadata!(", r.key, r.slot FROM records r WHERE r.slot >= ?1 ORDER BY r.slot, r.key");
+/// Selects the records before a slot, beginning with the last.
+pub(crate) const SCAN_METADATA_BELOW_SLOT: &str = select_metadata!(
+    ", r.key, r.slot FROM records r WHERE r.slot < ?1 ORDER BY r.slot DESC, r.key DESC"
 );
 /// Selects a slot's tombstones, starting after a position in the tombstone list and stopping at a
 /// cutoff time. `CROSS JOIN` makes SQLite walk the list instead of the records.
@@ -135,9 +140,12 @@ pub(crate) const SCAN_HINTS: &str = select_unless_large!(
      WHERE r.target = ?1 AND (r.slot, r.key) > (?2, ?3) ORDER BY r.slot, r.key"
 );
 /// Selects the hints for one target and slot, starting at a key, without their large values.
-pub(crate) const SCAN_HINT_METADATA: &str = select_metadata!(
-    ", r.key FROM hints r WHERE r.target = ?1 AND r.slot = ?2 AND r.key >= ?3 \
-     ORDER BY r.key LIMIT ?4"
+pub(crate) const SCAN_HINT_METADATA_FROM: &str = select_metadata!(
+    ", r.key FROM hints r WHERE r.target = ?1 AND r.slot = ?2 AND r.key >= ?3 ORDER BY r.key"
+);
+/// Like [`SCAN_HINT_METADATA_FROM`], in reverse.
+pub(crate) const SCAN_HINT_METADATA_BEFORE: &str = select_metadata!(
+    ", r.key FROM hints r WHERE r.target = ?1 AND r.slot = ?2 AND r.key < ?3 ORDER BY r.key DESC"
 );
 /// Selects each target's hint count, oldest timestamp and total size, measured as in [`row_size`].
 pub(crate) const SELECT_HINT_TOTALS: &str = "SELECT target, count(*), min(kept_at_ms), \
@@ -296,7 +304,7 @@ fn content_type(row: &Row<'_>, copy: impl FnMut(&[u8]) -> Bytes) -> Option<Optio
 }
 
 /// Parses the row's record, or returns `None` if it is malformed or fails its checksum.
-pub(super) fn parse_verified(
+pub(crate) fn parse_verified(
     row: &Row<'_>,
     key: &Key,
     mut copy: impl FnMut(&[u8]) -> Bytes,

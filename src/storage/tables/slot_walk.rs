@@ -33,24 +33,12 @@ pub(crate) struct SlotWalk {
     slot: Slot,
     last_slot: i64,
     last_key: Vec<u8>,
-    /// Whether the walk includes the row at its starting key.
-    is_inclusive: bool,
 }
 
 impl SlotWalk {
     /// Starts after this key, or at the beginning of the slot if the key is empty.
     pub(crate) fn new(seed: TokenSeed, slot: Slot, after: &[u8]) -> Self {
-        Self { seed, slot, last_slot: slot.0.into(), last_key: after.to_vec(), is_inclusive: false }
-    }
-
-    /// Starts at this key, and includes it.
-    pub(crate) fn starting_at(seed: TokenSeed, slot: Slot, from: &[u8]) -> Self {
-        Self { is_inclusive: true, ..Self::new(seed, slot, from) }
-    }
-
-    /// Returns the key of the most recent row.
-    pub(crate) fn key(&self) -> &[u8] {
-        &self.last_key
+        Self { seed, slot, last_slot: slot.0.into(), last_key: after.to_vec() }
     }
 
     /// Advances to the next row, and returns where it belongs.
@@ -59,8 +47,7 @@ impl SlotWalk {
     /// Fails if the row is out of order, or its key is invalid.
     pub(crate) fn advance(&mut self, row: &Row<'_>) -> rusqlite::Result<RowPlacement> {
         let (slot, raw_key) = slot_and_key(row)?;
-        let order = (self.last_slot, self.key()).cmp(&(slot, raw_key));
-        if order.is_gt() || order.is_eq() && !std::mem::take(&mut self.is_inclusive) {
+        if (self.last_slot, &self.last_key[..]) >= (slot, raw_key) {
             return Err(corruption_error("rows in the records table are out of order"));
         }
 
@@ -108,22 +95,8 @@ pub(crate) fn is_absent(
     Ok(true)
 }
 
-/// Whether the row before this position is intact or absent. If that row is damaged, its real key
-/// could be at or after the position.
-pub(crate) fn is_previous_row_intact(
-    conn: &Connection,
-    seed: TokenSeed,
-    slot: Slot,
-    position: &[u8],
-) -> rusqlite::Result<bool> {
-    let mut select = conn.prepare_cached(row::SELECT_PREVIOUS_METADATA)?;
-    let intact =
-        select.query_row(params![slot.0, position], |row| is_intact(row, seed)).optional()?;
-    Ok(intact != Some(false))
-}
-
 /// Whether the row is intact, as far as can be told without reading its large value.
-pub(crate) fn is_intact(row: &Row<'_>, seed: TokenSeed) -> rusqlite::Result<bool> {
+fn is_intact(row: &Row<'_>, seed: TokenSeed) -> rusqlite::Result<bool> {
     let (slot, raw_key) = slot_and_key(row)?;
     let Ok(key) = Key::new(raw_key.to_vec()) else { return Ok(false) };
     if i64::from(key.token(seed).slot().0) != slot {

@@ -96,7 +96,7 @@ fn migration_keeps_a_users_table_whose_name_it_needs() {
         )
         .unwrap();
 
-        migrate(&mut conn).unwrap();
+        migrate(&mut conn, None).unwrap();
 
         assert_eq!(schema::is_intact(&conn), Ok(true));
         assert_eq!(conn.query_row("SELECT n FROM result_log_renamed", [], |row| row.get(0)), Ok(7));
@@ -116,7 +116,7 @@ fn changes_to_our_own_schema_are_damage() {
         let mut conn = database_of_version(SCHEMA_VERSION);
         conn.execute_batch(sql).unwrap();
 
-        let is_accepted = migrate(&mut conn).is_ok() && schema::is_intact(&conn).unwrap();
+        let is_accepted = migrate(&mut conn, None).is_ok() && schema::is_intact(&conn).unwrap();
 
         assert!(!is_accepted, "{sql}");
     }
@@ -155,7 +155,7 @@ fn migration_drops_a_users_index_whose_name_it_needs() {
     conn.execute_batch("CREATE TABLE notes (note); CREATE INDEX result_log ON notes (note)")
         .unwrap();
 
-    migrate(&mut conn).unwrap();
+    migrate(&mut conn, None).unwrap();
 
     assert_eq!(schema::is_intact(&conn), Ok(true));
 }

@@ -7,6 +7,7 @@ mod damage;
 mod dropping;
 mod durability;
 mod failures;
+mod key_list;
 mod large_values;
 mod model;
 mod purge;

@@ -8,7 +8,8 @@ use a3_ports::testing::{MapRows, apply_handoff_floor};
 use a3_protocol::fallback::HandoffFloors;
 use a3_protocol::repair::purge::RegisterRetention;
 use a3_types::{
-    Accepted, Ballot, DropRequest, Floor, Leaf, Register, ScanRequest, Slot, SlotFloor, Span, Token,
+    Accepted, Ballot, Direction, DropRequest, Floor, KeyRange, Leaf, Register, ScanRequest, Slot,
+    SlotFloor, Span, Token,
 };
 use proptest::prelude::*;
 
@@ -254,19 +255,20 @@ fn observable_state(rows: &dyn Rows) -> impl PartialEq + std::fmt::Debug + use<>
     };
     let of_slots = slots.into_iter().map(of_slot).collect::<Vec<_>>();
 
-    let scan = |delimiter: &'static str| ScanRequest {
+    let scan = |delimiter: &'static str, direction| ScanRequest {
         slots: Slot::all().collect(),
         prefix: "k".into(),
-        from: "k0".into(),
+        range: KeyRange { from: "k0".into(), before: None, direction },
         delimiter: delimiter.into(),
         samples: 1,
         limit: 2,
         values: true,
         now: Hlc::from_ms(4),
-        omitted_max: 0,
+        omits_tombstones: false,
         omits_huge: false,
     };
-    let scans = ["", "1"].map(|delimiter| rows.scan(seed(), &scan(delimiter)));
+    let scans = [Direction::Forward, Direction::Reverse]
+        .map(|direction| ["", "1"].map(|delimiter| rows.scan(seed(), &scan(delimiter, direction))));
 
     let sums = rows.slot_sums(seed());
     (
@@ -278,7 +280,7 @@ fn observable_state(rows: &dyn Rows) -> impl PartialEq + std::fmt::Debug + use<>
     )
 }
 
-/// Checks that no rows have leaked.
+/// Checks that no rows have leaked, and that the list of keys agrees with the records.
 fn check_tables(map: &MapRows, engine: &Engine) {
     let rows = |table| -> i64 {
         engine
@@ -288,6 +290,14 @@ fn check_tables(map: &MapRows, engine: &Engine) {
     };
     assert_eq!(engine.result_row_count.get() as usize, map.results.len());
     assert_eq!(rows("registers") as usize, map.registers.len());
+
+    for (table, is_deleted) in [("live_keys", false), ("deleted_keys", true)] {
+        let mut select = engine.conn.prepare(&format!("SELECT key FROM {table}")).unwrap();
+        let listed = select.query_map([], |row| row.get::<_, Vec<u8>>(0)).unwrap();
+        let records = map.records.iter().filter(|(_, record)| record.is_tombstone() == is_deleted);
+        let stored: Vec<_> = records.map(|(key, _)| key.as_bytes()).collect();
+        assert_eq!(listed.map(Result::unwrap).collect::<Vec<_>>(), stored, "{table}");
+    }
 
     let hinted = map.hints.values().map(|hint| (&hint.key, &hint.record));
     let accepted = map

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use a3_ports::RecordStore;
 use a3_protocol::listing::scan_rows;
 use a3_types::limits::{SCAN_BYTES_MAX, SCAN_ROWS_MAX};
-use a3_types::{RecordInfo, ScanPage, ScanRequest, Slot, SlotSet};
+use a3_types::{Direction, KeyRange, RecordInfo, ScanPage, ScanRequest, Slot, SlotSet};
 use bytes::Bytes;
 
 use super::rare::wait;
@@ -16,13 +16,13 @@ pub(super) fn every_slot() -> ScanRequest {
     ScanRequest {
         slots: Slot::all().collect(),
         prefix: Bytes::new(),
-        from: Bytes::new(),
+        range: KeyRange::default(),
         delimiter: Bytes::new(),
         samples: 1,
         limit: u32::MAX,
         values: false,
         now: Hlc::ZERO,
-        omitted_max: 0,
+        omits_tombstones: false,
         omits_huge: false,
     }
 }
@@ -47,15 +47,14 @@ fn scan_leaves_out_tombstones_unless_they_hide_a_hint() {
     let deleted = (0..3000).map(|n| write(&format!("a{n}"), Content::Tombstone));
     call_all(&*store, deleted.chain([write("b", Content::value("v"))]).collect());
 
-    let scan = ScanRequest { omitted_max: 100, limit: 1, ..every_slot() };
+    let scan = ScanRequest { omits_tombstones: true, limit: 1, ..every_slot() };
     let page = wait(store.scan(scan.clone()));
     assert!(page.has_omitted);
     assert_eq!(page.entries.len(), 1);
     assert_eq!(page.entries[0].key, key("b"));
 
-    let short = wait(store.scan(ScanRequest { omitted_max: 2, ..scan.clone() }));
-    assert_eq!(short.entries.len(), 1);
-    assert!(short.next.is_some_and(|next| next.starts_with(b"a")));
+    let live_only = wait(store.scan(ScanRequest { prefix: "b".into(), ..scan.clone() }));
+    assert!(!live_only.has_omitted);
 
     let key = key("a0");
     let record = record(&key, 1, Content::value("old"));
@@ -110,20 +109,26 @@ fn scan_merges_records_and_hints_in_key_order() {
     for slots in [every_slot().slots, some, SlotSet::NONE] {
         for prefix in ["", "3", "3/b/", "4/c/d/1", "9"] {
             for (delimiter, samples) in [("", 1), ("/", 1), ("/", 3), ("d/", 1)] {
-                for (limit, from, values) in
-                    [(1, "", false), (40, "3/b/2", true), (u32::MAX, "", false)]
-                {
+                for (limit, from, before, direction, values) in [
+                    (1, "", None, Direction::Forward, false),
+                    (40, "3/b/2", Some("4/c/d/19"), Direction::Forward, true),
+                    (u32::MAX, "", None, Direction::Forward, false),
+                    (1, "", None, Direction::Reverse, false),
+                    (40, "3/b/2", Some("4/c/d/19"), Direction::Reverse, true),
+                    (u32::MAX, "", Some("4/b"), Direction::Reverse, false),
+                ] {
                     let [prefix, delimiter, from] = [prefix, delimiter, from].map(Bytes::from);
+                    let range = KeyRange { from, before: before.map(Bytes::from), direction };
                     let scan = ScanRequest {
                         slots,
                         prefix,
                         delimiter,
                         samples,
                         limit,
-                        from,
+                        range,
                         values,
                         now: Hlc::from_ms(1),
-                        omitted_max: 0,
+                        omits_tombstones: false,
                         omits_huge: false,
                     };
                     assert_eq!(wait(store.scan(scan.clone())), model(&records, &scan), "{scan:?}");
@@ -132,7 +137,7 @@ fn scan_merges_records_and_hints_in_key_order() {
             }
         }
     }
-    assert_eq!(compared, 180);
+    assert_eq!(compared, 360);
 }
 
 #[test]
@@ -151,7 +156,7 @@ fn scan_pages_are_limited_and_continue_without_gaps() {
         found.extend(page.entries.into_iter().map(|entry| entry.key.to_string()));
         pages += 1;
         let Some(next) = page.next else { break };
-        scan.from = next;
+        scan.range.from = next;
     }
     assert_eq!((found.len(), pages, found.is_sorted()), (5010, 3, true));
 
@@ -218,57 +223,11 @@ fn damaged_row_is_reported_and_does_not_end_the_scan() {
 }
 
 #[test]
-fn slot_with_a_foreign_key_is_reported_as_doubtful() {
-    let slot = key("k500").token(seed()).slot();
-    // Give the slot's first row a key that still sorts first, but hashes to another slot.
-    let sql = "UPDATE records SET key = CAST(?2 AS BLOB) \
-               WHERE slot = ?1 AND key = (SELECT min(key) FROM records WHERE slot = ?1)";
-    let stray =
-        (0..).map(|n| format!("a{n}")).find(|name| key(name).token(seed()).slot() != slot).unwrap();
-    let (_dir, store) = tampered_store(sql, rusqlite::params![slot.0, stray]);
+fn key_whose_row_has_a_damaged_key_is_reported_as_damaged() {
+    let sql = "UPDATE records SET key = CAST('stray' AS BLOB) WHERE key = CAST('k500' AS BLOB)";
+    let (_dir, store) = tampered_store(sql, []);
 
     let page = wait(store.scan(every_slot()));
-    assert_eq!((page.entries.len(), page.next), (999, None));
-    // The row is between two slots, and may have been the last one of the slot before.
-    assert!(page.doubtful.contains(slot), "{:?}", page.doubtful);
-    assert!(page.doubtful.count() <= 2, "{:?}", page.doubtful);
-
-    // Even a scan that starts after the row cannot rule out that the original key was in its range.
-    let later_scan = ScanRequest { prefix: Bytes::from_static(b"k"), ..every_slot() };
-    assert!(wait(store.scan(later_scan)).doubtful.contains(slot));
-}
-
-#[test]
-fn damaged_key_does_not_hide_the_rows_after_it() {
-    let slot_of = |name: &str| key(name).token(seed()).slot();
-    let in_slot = |letter: char| {
-        let mut names = (1000..).map(|n| format!("{letter}-key-{n}"));
-        names.find(|name| slot_of(name) == Slot(7)).unwrap()
-    };
-    let first = in_slot('a');
-    let hidden = in_slot('b');
-    let too_high = in_slot('z');
-    assert_ne!(slot_of("m"), Slot(7));
-
-    let dir = tempfile::tempdir().unwrap();
-    let store = open(dir.path());
-    call_all(&*store, [&first, &hidden, "m"].map(|name| write(name, 1, "value")).into());
-    store.close();
-
-    // Startup checks all pages, so damage the file only after opening it.
-    let store = open(dir.path());
-    let path = dir.path().join("a3.db");
-    let bytes = std::fs::read(&path).unwrap();
-    let at = bytes.windows(first.len()).position(|window| window == first.as_bytes()).unwrap();
-    let file = std::fs::File::options().write(true).open(path).unwrap();
-    std::os::unix::fs::FileExt::write_all_at(&file, too_high.as_bytes(), at as u64).unwrap();
-
-    let scan = ScanRequest {
-        limit: 1,
-        slots: [Slot(7), slot_of("m")].into_iter().collect(),
-        ..every_slot()
-    };
-    let page =
-        tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(store.scan(scan));
-    assert!(matches!(&page, Err(StoreError::Damaged(what)) if what.contains("order")), "{page:?}");
+    assert_eq!((page.entries.len(), page.next, page.doubtful), (1000, None, SlotSet::NONE));
+    assert_eq!((&page.entries[500].key, &page.entries[500].copy), (&key("k500"), &None));
 }

@@ -4,6 +4,7 @@ use bytes::Bytes;
 
 use super::hashtree::SlotSet;
 use crate::key::Key;
+use crate::key_range::KeyRange;
 use crate::limits::HUGE_VALUE_BYTES_MIN;
 use crate::record::{Content, ContentType, CopyOrder, Record};
 use crate::version::{Hlc, Version};
@@ -14,8 +15,7 @@ pub struct ScanRequest {
     pub slots: SlotSet,
     /// Only keys that begin with these bytes.
     pub prefix: Bytes,
-    /// The inclusive lower bound of the keys.
-    pub from: Bytes,
+    pub range: KeyRange,
     /// Keys that contain this delimiter after `prefix` are grouped under a *common prefix*, which
     /// extends through the first such delimiter. An empty delimiter disables grouping.
     pub delimiter: Bytes,
@@ -29,8 +29,8 @@ pub struct ScanRequest {
     pub omits_huge: bool,
     /// The time used to decide whether a value has expired.
     pub now: Hlc,
-    /// How many tombstones per slot the reply may omit.
-    pub omitted_max: u32,
+    /// Whether the reply may omit tombstones.
+    pub omits_tombstones: bool,
 }
 
 /// A record's metadata, plus its value if the scan requested values.
@@ -108,12 +108,11 @@ pub struct ScanEntry {
 /// stores for the requested slots up to `next`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ScanPage {
-    /// Unique entries in key order, including tombstones and expired values.
+    /// Unique entries in the scan's direction, including tombstones and expired values.
     pub entries: Vec<ScanEntry>,
     /// The position at which the next page starts, or `None` if this is the last page.
     pub next: Option<Bytes>,
-    /// Slots that contain a damaged row with an unreadable key. The page may be missing keys from
-    /// them.
+    /// Slots of which the page may be missing keys, because of damage.
     pub doubtful: SlotSet,
     /// Whether tombstones were omitted, in which case a key missing from the page may have been
     /// deleted.

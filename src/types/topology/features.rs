@@ -20,8 +20,10 @@ pub struct FeatureLevel(pub u32);
 impl FeatureLevel {
     /// The topology lists the slots that may have lost writes.
     pub(crate) const DATA_LOSSES: Self = Self(1);
+    /// Replicas can scan their keys in descending order.
+    pub const REVERSE_SCANS: Self = Self(2);
     /// The highest level that this release supports.
-    pub const SUPPORTED: Self = Self::DATA_LOSSES;
+    pub const SUPPORTED: Self = Self::REVERSE_SCANS;
 
     /// Returns this level, or the limit if that is lower.
     #[must_use]

@@ -3,12 +3,14 @@
 The released binary comes from the directory in A3_RELEASES, or is built from its commit.
 """
 
+import contextlib
 import filecmp
 import json
 import os
 import pathlib
 import re
 import shutil
+import sqlite3
 import subprocess
 import time
 from typing import Any
@@ -234,20 +236,36 @@ def runs(node: Node, release: Release) -> bool:
     return filecmp.cmp(f"/proc/{node.process.pid}/exe", release.program, shallow=False)
 
 
+def remove_key_list(node: Node) -> None:
+    """Runs the statements of the upgrade guide."""
+    [block] = blocks("Node by node")
+    [statements] = re.findall(r"'(BEGIN;.*COMMIT)'", block, re.DOTALL)
+    with contextlib.closing(sqlite3.connect(pathlib.Path(node.data, "a3.db"))) as database:
+        database.executescript(statements)
+
+
 def test_back(release: Release) -> None:
     """A rolling restart under load downgrades to the previous release. Each node keeps its identity and its keys."""
     with Cluster(rf=3, REQUEST_TIMEOUT="5s", FEATURE_LEVEL_MAX=PREVIOUS_LEVEL) as cluster:
         first = cluster.nodes[0]
         status = run(program(), "status", "--host", first.url)
         check(f"feature level {PREVIOUS_LEVEL}, capped by" in status, "a3 status shows the capped level")
+        check(first.ask("GET", "/kv?reverse").json()["code"] == "upgrade-unfinished", "a reverse listing is refused")
         stored = {key: (key.encode(), first.put(key, key, consistency="all").version) for key in map(str, range(100))}
         instances = [node.ask("GET", "/").json()["instance"] for node in cluster.nodes]
 
         with Traffic(cluster.nodes, keys=100, plain=1, strict=1, counters=(1,)) as traffic:
             for node in cluster.nodes:
                 traffic.more(300)
+                check(node.stop() == 0, f"{node.name} stops")
+                remove_key_list(node)
                 node.executable = release.program
-                cluster.restart(node)
+                node.start().wait_ready(30)
+                cluster.settle()
+
+                for bounded in (node for node in cluster.nodes if not runs(node, release)):
+                    items = bounded.ask("GET", "/kv?after=1&before=13").json()["items"]
+                    check([item["key"] for item in items] == ["10", "11", "12"], "a listing keeps its bounds")
             traffic.more(300)
         traffic.prove()
 

@@ -1,7 +1,7 @@
 //! Generators and validation tests for listing messages.
 
 use a3_types::limits::{DELIMITER_BYTES_MAX, KEY_BYTES_MAX, SCAN_ROWS_MAX};
-use a3_types::{RecordInfo, ScanEntry, ScanPage, ScanRequest};
+use a3_types::{Direction, KeyRange, RecordInfo, ScanEntry, ScanPage, ScanRequest};
 use bytes::Bytes;
 
 use super::tree::slot_set;
@@ -17,13 +17,13 @@ fn scan_request() -> impl Strategy<Value = ScanRequest> {
         |(slots, prefix, from, delimiter, (samples, limit, values, now))| ScanRequest {
             slots,
             prefix,
-            from,
+            range: KeyRange { from, ..KeyRange::default() },
             delimiter,
             samples,
             limit,
             values,
             now: Hlc(now),
-            omitted_max: now as u32,
+            omits_tombstones: now % 3 == 0,
             omits_huge: now % 2 == 0,
         },
     )
@@ -50,7 +50,8 @@ fn page() -> impl Strategy<Value = ScanPage> {
 pub(super) fn exchange() -> impl Strategy<Value = (PeerRequest, PeerReply)> {
     (epoch(), scan_request(), page()).prop_map(|(epoch, scan, page)| {
         let from = page.entries.first().map(|entry| entry.key.bytes().clone()).unwrap_or_default();
-        (PeerRequest::Scan { epoch, scan: ScanRequest { from, ..scan } }, PeerReply::Scanned(page))
+        let range = KeyRange { from, before: page.next.clone(), direction: Direction::Forward };
+        (PeerRequest::Scan { epoch, scan: ScanRequest { range, ..scan } }, PeerReply::Scanned(page))
     })
 }
 
@@ -101,4 +102,20 @@ fn malformed_scans_are_rejected() {
         .collect();
     let many = proto::ScanReply { entries: many, ..Default::default() };
     assert!(read_reply(&from(Bytes::new()), many).is_err());
+}
+
+#[test]
+fn reverse_scan_rejects_an_ascending_reply() {
+    let scan = proto::ScanRequest { before: Some("d".into()), reverse: true, ..Default::default() };
+    let scan = scan.read().unwrap();
+    let is_valid = |keys: [&'static str; 2], next: &'static str| {
+        let entries = keys.map(|key| proto::ScanEntry { key: key.into(), ..Default::default() });
+        let (entries, next) = (entries.into(), Some(next.into()));
+        read_reply(&scan, proto::ScanReply { entries, next, ..Default::default() }).is_ok()
+    };
+
+    assert!(is_valid(["c", "b"], "b"));
+    assert!(!is_valid(["b", "c"], "b"));
+    assert!(!is_valid(["d", "b"], "b"));
+    assert!(!is_valid(["c", "b"], "b\0"));
 }

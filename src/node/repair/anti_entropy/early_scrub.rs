@@ -30,6 +30,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The minimum time between two early scrubs of a slot, in case clients keep reading a row that
 /// cannot be restored.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// Each attempt to rebuild the list of keys reads the whole database.
+const REBUILD_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 /// How long a manual repair searches for damage. Reading all of a large store could take hours.
 const SEARCH_TIME_MAX: Duration = Duration::from_secs(5);
 /// A store up to this size is searched completely, however busy the machine is.
@@ -41,8 +43,13 @@ impl AntiEntropy {
     /// Scrubs the suspect slots.
     pub(super) async fn early_scrub_loop(&self) {
         let mut recent_scrubs: BTreeMap<Slot, Instant> = BTreeMap::new();
+        let mut next_rebuild = Instant::now();
         loop {
             sleep(POLL_INTERVAL).await;
+            if Instant::now() >= next_rebuild && !self.rebuild_damaged_key_list().await {
+                next_rebuild = Instant::now() + REBUILD_RETRY_INTERVAL;
+            }
+
             self.suspect(self.parts.store.take_suspect_slots().iter());
             recent_scrubs.retain(|_, scrubbed_at| scrubbed_at.elapsed() < RETRY_INTERVAL);
 

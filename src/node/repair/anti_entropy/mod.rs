@@ -22,6 +22,7 @@
 pub mod agreement;
 mod early_scrub;
 mod equal_check;
+mod key_list;
 mod round;
 mod scrub;
 mod serve;

@@ -43,7 +43,7 @@ const SCRUB_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 const SCRUB_RETRY_INTERVAL: Duration = Duration::from_secs(300);
 /// The pause after each slot is this multiple of the time spent scrubbing the slot, but at least
 /// [`PAUSE_MIN`].
-const PAUSE_TO_WORK_RATIO: u32 = 4;
+pub(super) const PAUSE_TO_WORK_RATIO: u32 = 4;
 const PAUSE_MIN: Duration = Duration::from_millis(20);
 
 /// The damaged parts of a slot.
@@ -83,6 +83,7 @@ impl AntiEntropy {
                 continue;
             }
 
+            self.check_key_list().await;
             if result.has_damaged_register {
                 self.set_aside_database().await;
             }

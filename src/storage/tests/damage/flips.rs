@@ -19,6 +19,7 @@ use a3_types::{
 use futures_util::FutureExt;
 
 use super::{value, wait_for};
+use crate::tests::key_list;
 use crate::tests::rare::{eventually, topology, wait};
 use crate::tests::scan::every_slot;
 use crate::tests::*;
@@ -150,7 +151,7 @@ impl Node {
             }
             scanned.extend(page.entries.into_iter().map(|entry| (entry.key, entry.copy)));
             let Some(next) = page.next else { break };
-            scan.from = next;
+            scan.range.from = next;
         }
 
         self.damaged += doubtful.count();
@@ -249,6 +250,7 @@ impl Node {
                 self.store.recompute_hashes(slot);
             }
         }
+        self.damaged += key_list::mend(&self.store).unwrap_or(1) as usize;
         self.check()
     }
 

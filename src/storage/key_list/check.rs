@@ -1,0 +1,88 @@
+//! Compares the list of keys with the records, once per scrub.
+//!
+//! It first looks up the row of each entry, and then the entry of each row. Every step has its own
+//! snapshot, so its findings are only suspicions, which the writer checks again.
+
+use a3_types::{Direction, Key, KeyRange, Slot, TokenSeed};
+use bytes::Bytes;
+use rusqlite::Connection;
+
+use super::cursor::{ListError, read_keys};
+use super::slot_keys::SlotKeys;
+use super::{Section, section_of_stored_row, unlisted_slots};
+
+/// How many entries a step reads, and how many keys it suspects at most.
+const STEP_KEYS_MAX: usize = 2048;
+
+#[derive(Clone, Debug)]
+pub(crate) enum CheckStep {
+    /// Checks the next entries of a section, from this position.
+    Entries(Section, Bytes),
+    Rows(Slot),
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Findings {
+    /// The keys whose entries and rows disagree.
+    pub(crate) suspects: Vec<Key>,
+    /// An unlisted slot that is complete once the suspects have their entries.
+    pub(crate) listed_slot: Option<Slot>,
+    pub(crate) next_step: Option<CheckStep>,
+}
+
+impl CheckStep {
+    pub(crate) const FIRST: Self = Self::Entries(Section::Live, Bytes::new());
+
+    pub(crate) fn run(self, conn: &Connection, seed: TokenSeed) -> Result<Findings, ListError> {
+        match self {
+            Self::Entries(section, from) => check_entries(conn, seed, section, from),
+            Self::Rows(slot) => Ok(check_rows(conn, seed, slot)?),
+        }
+    }
+}
+
+fn check_entries(
+    conn: &Connection,
+    seed: TokenSeed,
+    section: Section,
+    from: Bytes,
+) -> Result<Findings, ListError> {
+    let range = KeyRange { from, ..KeyRange::default() };
+    let keys = read_keys(conn, section, &range, STEP_KEYS_MAX, Bytes::copy_from_slice)?;
+    let next_step = match (keys.get(STEP_KEYS_MAX - 1), section) {
+        (Some(last), _) => CheckStep::Entries(section, Direction::Forward.past_key(last)),
+        (None, Section::Live) => CheckStep::Entries(Section::Deleted, Bytes::new()),
+        (None, Section::Deleted) => CheckStep::Rows(Slot(0)),
+    };
+
+    let mut suspects = Vec::new();
+    for key in keys {
+        if section_of_stored_row(conn, key.token(seed).slot(), &key)? != Some(section) {
+            suspects.push(key);
+        }
+    }
+    Ok(Findings { suspects, listed_slot: None, next_step: Some(next_step) })
+}
+
+fn check_rows(conn: &Connection, seed: TokenSeed, slot: Slot) -> rusqlite::Result<Findings> {
+    let mut select = SlotKeys::prepare(conn)?;
+    let mut keys = SlotKeys::new(conn, &mut select, seed, slot);
+
+    let mut suspects = Vec::new();
+    while let Some((key, section)) = keys.next_key() {
+        if !section.contains(conn, &key)? {
+            suspects.extend(Key::new(key));
+        }
+        if suspects.len() == STEP_KEYS_MAX {
+            let next_step = Some(CheckStep::Rows(slot));
+            return Ok(Findings { suspects, listed_slot: None, next_step });
+        }
+    }
+
+    let was_unlisted = unlisted_slots(conn)?.contains(slot);
+    Ok(Findings {
+        suspects,
+        listed_slot: (was_unlisted && keys.is_complete).then_some(slot),
+        next_step: slot.0.checked_add(1).map(|next| CheckStep::Rows(Slot(next))),
+    })
+}

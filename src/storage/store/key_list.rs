@@ -1,0 +1,74 @@
+//! Mends the list of keys while the node is serving.
+
+use std::sync::Arc;
+
+use a3_ports::{StoreError, StoreFuture};
+use a3_types::TokenSeed;
+use futures_util::stream::{self, BoxStream};
+use futures_util::{FutureExt, StreamExt};
+
+use super::SqliteStore;
+use crate::engine::Mutation;
+use crate::key_list::check::{CheckStep, Findings};
+use crate::key_list::rebuild;
+use crate::metrics::read_error;
+use crate::pool::ReadPool;
+use crate::query::in_snapshot;
+use crate::write_queue::{WriteQueue, dropped_row_count, submit_mutation};
+
+impl SqliteStore {
+    pub(super) fn check_key_list_in_steps(
+        &self,
+        seed: TokenSeed,
+    ) -> BoxStream<'static, Result<u64, StoreError>> {
+        let (pool, writes) = (Arc::clone(&self.read_pool), Arc::clone(&self.write_queue));
+        let steps = stream::try_unfold(Some(CheckStep::FIRST), move |step| {
+            let (pool, writes) = (Arc::clone(&pool), Arc::clone(&writes));
+            async move {
+                let Some(step) = step else { return Ok(None) };
+                run_step(&pool, &writes, seed, step).await.map(Some)
+            }
+        });
+        steps.boxed()
+    }
+
+    pub(super) fn rebuild_key_list(&self, seed: TokenSeed) -> StoreFuture<bool> {
+        let checks = Arc::clone(&self.read_pool).read_slow(|conn, _| {
+            if !rebuild::may_clear(conn) {
+                return Err(StoreError::Damaged("two tables claim the same page".into()));
+            }
+            rebuild::check_space(conn).map_err(|_| StoreError::DiskFull)
+        });
+
+        let (writes, status) = (Arc::clone(&self.write_queue), Arc::clone(&self.status));
+        async move {
+            checks.await?;
+            submit_mutation(&writes, Mutation::RebuildKeyList(seed)).await?;
+            status.metrics.on_key_list_rebuilt();
+            Ok(true)
+        }
+        .boxed()
+    }
+}
+
+/// Returns how many entries the step has mended, and the next step.
+async fn run_step(
+    pool: &ReadPool,
+    writes: &Arc<WriteQueue>,
+    seed: TokenSeed,
+    step: CheckStep,
+) -> Result<(u64, Option<CheckStep>), StoreError> {
+    let findings = pool.read(move |conn, metrics| {
+        let findings = in_snapshot(conn, || step.run(conn, seed));
+        // After a damaged entry there is no next step, because the list will be rebuilt.
+        let findings = metrics.unless_key_list_is_damaged(findings);
+        findings.map(Option::unwrap_or_default).map_err(|error| read_error(metrics, error))
+    });
+    let Findings { suspects, listed_slot, next_step } = findings.await?;
+    if suspects.is_empty() && listed_slot.is_none() {
+        return Ok((0, next_step));
+    }
+
+    let mend = Mutation::MendKeyList { seed, keys: suspects, listed_slot };
+    Ok((dropped_row_count(submit_mutation(writes, mend)).await?, next_step))
+}
