@@ -9,6 +9,7 @@ const { Store, connect } = require("./lib/store.js");
 /** @typedef {import("./lib/shapes.js").Consistency} Consistency */
 /** @typedef {import("./lib/shapes.js").Election} Election */
 /** @typedef {import("./lib/shapes.js").Entry} Entry */
+/** @typedef {import("./lib/shapes.js").ListOptions} ListOptions */
 /** @typedef {import("./lib/shapes.js").Lock} Lock */
 /** @typedef {import("./lib/shapes.js").Mirror} Mirror */
 /** @typedef {import("./lib/shapes.js").Options} Options */

@@ -27,15 +27,19 @@ const BOOLEAN = ["true or false", ["Boolean"]];
 /** @type {Rule} */
 const INTEGER = ["a safe integer", ["Number"], Number.isSafeInteger];
 /** @type {Rule} */
+const KEY = ["a non-empty string", ["String"], (text) => text !== "" && isKeyText(text)];
+/** @type {Rule} */
 const VALUE = ["a string or a Uint8Array", ["String", "Uint8Array"]];
 /** @type {Rule} */
 const VERSION = ["the version of an entry", ["String"], (text) => /^[!#-~]+$/.test(text)];
 
 /** The rule for each argument and option, by name. @type {Record<string, Rule>} */
 const RULES = {
-  key: ["a non-empty string", ["String"], (text) => text !== "" && isKeyText(text)],
+  key: KEY,
   prefix: ["text", ["String"], isKeyText],
   after: ["text", ["String"], isKeyText],
+  before: KEY,
+  delimiter: KEY,
   cursor: ["the cursor of a change", ["String"], isUnicode],
   patch: ["an object", ["Object"]],
   options: ["an object such as { ttl: 60 }", ["Object"]],
@@ -75,6 +79,7 @@ const RULES = {
   failFast: BOOLEAN,
   cancelOnClose: BOOLEAN,
   fromNow: BOOLEAN,
+  reverse: BOOLEAN,
   ifAbsent: BOOLEAN,
   ifExists: BOOLEAN,
   amount: INTEGER,

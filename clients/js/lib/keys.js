@@ -88,4 +88,19 @@ const keyField = (key) => (isUnicode(key) ? { key } : { key_base64: btoa(encode(
  */
 const keyOf = ({ key, key_base64 }) => (key_base64 ? decode(atob(key_base64)) : key);
 
-module.exports = { byteLength, isKeyText, isUnicode, keyField, keyOf, keyPath, percentEncode };
+/**
+ * Returns the keys in byte order, which differs from the order of strings.
+ * @param {string[]} keys
+ */
+const sortKeys = (keys) => keys.map(encode).sort().map(decode);
+
+module.exports = {
+  byteLength,
+  isKeyText,
+  isUnicode,
+  keyField,
+  keyOf,
+  keyPath,
+  percentEncode,
+  sortKeys,
+};

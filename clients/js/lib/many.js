@@ -2,13 +2,12 @@
 "use strict";
 
 const { IncompleteResponse, StoreError, setMessage, withOutcome } = require("./errors.js");
-const { keyField, keyOf } = require("./keys.js");
+const { keyField, keyOf, sortKeys } = require("./keys.js");
 const rest = require("./rest.js");
 const { now } = require("./time.js");
 
-/** @import { Consistency, Entry } from "./shapes.js" */
+/** @import { Consistency, Entry, ListOptions } from "./shapes.js" */
 /** @import { SendOptions, Transport } from "./transport.js" */
-/** @typedef {{after?: string, limit?: number, consistency?: Consistency}} ListOptions */
 /**
  * @typedef {object} Listener
  * @property {(index: number, result: any) => void} onResult
@@ -233,11 +232,11 @@ async function* readMany(transport, keys, consistency, sendOptions, concurrency 
 }
 
 /**
- * @param {StoreError} error The error of a batch that omits large values.
+ * @param {StoreError} error
  * @returns {never}
  */
 function explainOldNode(error) {
-  if (error.code === "bad-parameters" && error.message.includes("omit_large")) {
+  if (error.code === "bad-parameters" && error.message.includes("unknown")) {
     const advice = "This package needs a3.store 0.14.0: upgrade the nodes first";
     setMessage(error, `${error.message}. ${advice}`);
   }
@@ -301,26 +300,28 @@ async function readOne(transport, key, consistency, sendOptions) {
 }
 
 /**
- * Yields each page's items.
+ * Yields each page's items and folders, up to the limit. A listing with values has no use for
+ * folders, so they do not count toward its limit.
  * @param {Transport} transport
  * @param {string} prefix
  * @param {ListOptions & {values?: "true"}} options
  * @param {SendOptions} [sendOptions]
- * @returns {AsyncGenerator<{key: string, key_base64?: string}[]>}
+ * @returns {AsyncGenerator<{items: {key: string, key_base64?: string}[], folders: string[]}>}
  */
-async function* pages(
-  transport,
-  prefix,
-  { after, limit = Infinity, consistency, values },
-  sendOptions,
-) {
+async function* pages(transport, prefix, options, sendOptions) {
+  const { after, before, reverse, delimiter, values, consistency = "quorum" } = options;
   const attemptTimeout = Math.min(transport.attemptTimeout, transport.timeout / 2);
-  const query = { prefix, values, consistency: consistency ?? "quorum" };
+  const direction = reverse ? "true" : undefined;
+  const query = { prefix, values, consistency, before, reverse: direction, delimiter };
+  let remaining = options.limit ?? Infinity;
   let pageSize = KEYS_MAX;
+  // Pages grow by this much, or a small limit would take a request for each folder.
+  let skippedFolders = 0;
 
-  for (let cursor = ""; cursor !== null && limit > 0;) {
-    pageSize = Math.min(pageSize, limit);
-    const position = cursor ? { cursor } : { after };
+  for (let cursor = ""; cursor !== null && remaining > 0;) {
+    pageSize = Math.min(pageSize, remaining + skippedFolders);
+    // Going forward, the cursor replaces `after`.
+    const position = cursor && !reverse ? { cursor } : { after, cursor };
     const path = () => rest.target("/kv", { ...query, limit: pageSize, ...position });
     const request = { method: "GET", path: path() };
 
@@ -336,25 +337,53 @@ async function* pages(
       request.path = path();
     };
 
-    const page = rest.jsonOf(await transport.request(request, { ...sendOptions, onRetry }));
-    yield page.items;
+    const response = transport.request(request, { ...sendOptions, onRetry });
+    const page = rest.jsonOf(await response.catch(explainOldNode));
+    const items = page.items.slice(0, remaining);
+    const folders = (page.common_prefixes ?? []).map(folderOf);
+    yield { items, folders };
 
-    limit -= page.items.length;
+    remaining -= items.length;
+    if (values) skippedFolders += folders.length;
+    else remaining -= folders.length;
     cursor = page.next ?? null;
     pageSize = Math.min(2 * pageSize, KEYS_MAX);
+  }
+}
+
+/** @param {{prefix: string, prefix_base64?: string}} commonPrefix */
+const folderOf = ({ prefix, prefix_base64 }) => keyOf({ key: prefix, key_base64: prefix_base64 });
+
+/**
+ * Yields each page's keys and folders, in the order of the listing.
+ * @param {Transport} transport
+ * @param {string} prefix
+ * @param {ListOptions} options
+ * @returns {AsyncGenerator<string[]>}
+ */
+async function* keyPages(transport, prefix, options) {
+  for await (const { items, folders } of pages(transport, prefix, options)) {
+    const keys = items.map(keyOf);
+    if (folders.length) {
+      const names = sortKeys([...keys, ...folders]);
+      yield options.reverse ? names.reverse() : names;
+    } else {
+      yield keys;
+    }
   }
 }
 
 /**
  * @param {Transport} transport
  * @param {string} prefix
- * @param {ListOptions} range
+ * @param {ListOptions} options
  * @param {SendOptions} [sendOptions]
  * @returns {AsyncGenerator<Entry>}
  */
-async function* entries(transport, prefix, { after, limit, consistency = "quorum" }, sendOptions) {
-  const options = { after, limit, consistency };
-  for await (const items of pages(transport, prefix, { ...options, values: "true" }, sendOptions)) {
+async function* entries(transport, prefix, options, sendOptions) {
+  const { consistency = "quorum" } = options;
+  const listing = pages(transport, prefix, { ...options, values: "true" }, sendOptions);
+  for await (const { items } of listing) {
     for (const item of items) {
       const entry =
         rest.entryOfItem(item) ??
@@ -364,4 +393,4 @@ async function* entries(transport, prefix, { after, limit, consistency = "quorum
   }
 }
 
-module.exports = { batch, didNotFit, entries, pages, readMany };
+module.exports = { batch, didNotFit, entries, keyPages, readMany };

@@ -54,6 +54,10 @@
  */
 /** @typedef {Optional<{consistency: Consistency}>} Level */
 /** @typedef {Level & Optional<{timeout: number, onTrace: (trace: any) => void}>} ReadOptions */
+/**
+ * @typedef {Level & Optional<{after: string, before: string, reverse: boolean, delimiter: string,
+ *   limit: number}>} ListOptions
+ */
 /** @typedef {Optional<{onReceipt: (receipt: Receipt) => void}>} Receipts */
 /**
  * @typedef {ReadOptions & Receipts & Optional<{ifMatch: string, ifAbsent: boolean, ifExists:

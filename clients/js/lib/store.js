@@ -5,7 +5,7 @@ const check = require("./check.js");
 const { ConditionFailed, StoreError, repeatIfOvertaken, withOutcome } = require("./errors.js");
 const { keyOf } = require("./keys.js");
 const { Lease, elect } = require("./lock.js");
-const { batch, entries, pages, readMany } = require("./many.js");
+const { batch, entries, keyPages, readMany } = require("./many.js");
 const { toBytes } = require("./platform.js");
 const { Follower, onClusterClosed } = require("./redirects.js");
 const rest = require("./rest.js");
@@ -15,8 +15,8 @@ const { Transport, transports } = require("./transport.js");
 const { Watch, changeOf, mirror } = require("./watch.js");
 
 /**
- * @import { Change, Election, Entry, Level, Lock, Mirror, Optional, Options, PutOptions,
- *   ReadOptions, Receipts, Ttl, WriteOptions } from "./shapes.js"
+ * @import { Change, Election, Entry, Level, ListOptions, Lock, Mirror, Optional, Options,
+ *   PutOptions, ReadOptions, Receipts, Ttl, WriteOptions } from "./shapes.js"
  */
 
 // How many large values `getMany` reads at once.
@@ -33,6 +33,7 @@ const CLIENT_OPTIONS = [
   "cancelOnClose",
   "onWarning",
 ];
+const LIST_OPTIONS = ["after", "before", "reverse", "delimiter", "limit", "consistency"];
 const READ_OPTIONS = ["consistency", "timeout", "onTrace"];
 const WRITE_OPTIONS = [
   "ifMatch",
@@ -51,7 +52,7 @@ const PUT_OPTIONS = ["ttl", "contentType", ...WRITE_OPTIONS];
  */
 function checkListing(prefix, options) {
   check.argument("prefix", prefix);
-  const { consistency } = check.options(options, ["after", "limit", "consistency"]);
+  const { consistency } = check.options(options, LIST_OPTIONS);
   if (consistency && consistency !== "quorum" && consistency !== "one")
     throw new RangeError(`a listing is quorum or one, so consistency cannot be "${consistency}"`);
   return options;
@@ -321,11 +322,15 @@ class Store {
   }
 
   /**
-   * Yields the entries whose keys begin with the prefix, in byte order. It starts after the full
-   * key `after`, which need not exist. A listing is not a snapshot. It reads at `quorum`
-   * whatever the client's level, unless you pass `consistency: "one"`.
+   * Yields the entries whose keys begin with the prefix, in byte order or in `reverse`.
+   *
+   * `after` and `before` are exclusive bounds in either direction. They are full keys, which need
+   * not exist. Keys that contain the `delimiter` after the prefix are skipped.
+   *
+   * A listing is not a snapshot. It reads at `quorum` whatever the client's level, unless you pass
+   * `consistency: "one"`.
    * @param {string} prefix
-   * @param {Level & Optional<{after: string, limit: number}>} options
+   * @param {ListOptions} options
    * @returns {AsyncGenerator<Entry>}
    */
   list(prefix = "", options = {}) {
@@ -333,15 +338,16 @@ class Store {
   }
 
   /**
-   * Like `list`, without the values.
+   * Like `list`, without the values. With a `delimiter`, it also yields each folder of skipped
+   * keys, such as `users/`.
    * @param {string} prefix
-   * @param {Level & Optional<{after: string, limit: number}>} options
+   * @param {ListOptions} options
    * @returns {AsyncGenerator<string>}
    */
   keys(prefix = "", options = {}) {
-    const listing = pages(this.#transport, prefix, checkListing(prefix, options));
+    const listing = keyPages(this.#transport, prefix, checkListing(prefix, options));
     return (async function* () {
-      for await (const items of listing) yield* items.map(keyOf);
+      for await (const keys of listing) yield* keys;
     })();
   }
 
@@ -372,9 +378,9 @@ class Store {
 
     let count = 0;
     try {
-      for await (const items of pages(this.#transport, prefix, {})) {
-        await repeatIfOvertaken(() => this.deleteMany(items.map(keyOf), options));
-        count += items.length;
+      for await (const keys of keyPages(this.#transport, prefix, {})) {
+        await repeatIfOvertaken(() => this.deleteMany(keys, options));
+        count += keys.length;
       }
     } catch (error) {
       if (error instanceof StoreError) throw withOutcome(error, count > 0);

@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import test from "node:test";
 import { connect } from "a3-store";
-import { collect, numbered } from "./helpers.mjs";
+import { collect, numbered, serve } from "./helpers.mjs";
 
 const store = connect({ timeout: 30 });
 const putKeys = (keys) => store.putMany(keys.map((key) => [key, "value"]));
@@ -50,4 +50,48 @@ test("deleteMany checks all keys first", async () => {
   await assert.rejects(store.deleteMany(["checked", "k".repeat(1025)]), /1024 bytes/);
 
   assert.ok(await store.exists("checked"));
+});
+
+test("bounds apply in both directions across pages", async () => {
+  const keys = numbered("bounds/", 1010).sort();
+  await putKeys(keys);
+  const bounds = { after: keys[2], before: keys.at(-2) };
+
+  const latest = await collect(store.list("bounds/", { before: bounds.before, reverse: true, limit: 2 }));
+
+  assert.deepEqual(latest.map((entry) => entry.key), [keys.at(-3), keys.at(-4)]);
+  assert.deepEqual(await collect(store.keys("bounds/", bounds)), keys.slice(3, -2));
+  assert.deepEqual(await collect(store.keys("bounds/", { ...bounds, reverse: true })), keys.slice(3, -2).reverse());
+});
+
+test("keys include folders in byte order", async () => {
+  // In the order of strings, the last two would be the other way round.
+  const names = ["a", "a/", "b", "\udc80/", "é"].map((name) => `tree/${name}`);
+  await putKeys([...names.map((name) => name.replace(/\/$/, "/1")), "tree/a/2"]);
+  const level = (options) => collect(store.keys("tree/", { delimiter: "/", ...options }));
+
+  assert.deepEqual(await level({}), names);
+  assert.deepEqual(await level({ limit: 2 }), names.slice(0, 2));
+  assert.deepEqual(await level({ reverse: true }), [...names].reverse());
+});
+
+test("entries skip folders without counting them", async () => {
+  await putKeys([...numbered("files/", 20).map((folder) => `${folder}/file`), ...numbered("files/z", 4)]);
+
+  const entries = await collect(store.list("files/", { delimiter: "/", limit: 2 }));
+
+  assert.deepEqual(entries.map((entry) => entry.key), ["files/z0", "files/z1"]);
+});
+
+test("an empty upper bound is not taken for none", () => {
+  assert.throws(() => store.keys("", { before: "" }), /before must be a non-empty string/);
+});
+
+test("a listing asks for an upgrade if the node cannot reverse it", async (t) => {
+  const address = await serve(t, (_request, response) => {
+    response.writeHead(400, { "Content-Type": "application/problem+json" });
+    response.end(JSON.stringify({ code: "bad-parameters", detail: "reverse: unknown" }));
+  });
+
+  await assert.rejects(collect(connect(address).keys("", { reverse: true })), /upgrade the nodes first/);
 });

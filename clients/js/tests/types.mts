@@ -17,6 +17,8 @@ for await (const change of store.watch("jobs/", { cursor: entry?.text() })) {
   if (change.kind === "put") console.log(change.json(), change.expiresAt?.getTime(), change.cursor?.length);
   if (change.kind === "delete") console.log(change.expired satisfies boolean);
 }
+for await (const key of store.keys("chat/", { reverse: true, before: entry?.key, delimiter: "/", limit: 50 })) await store.deleteMany([key]);
+store.watch("chat/", { fromNow: true });
 session({ store: new SessionStore({ store }), secret: "secret" });
 new Keyv(new KeyvStore({ store }) satisfies KeyvStoreAdapter);
 await store.mirror("", { onChange: change => change.key.length });

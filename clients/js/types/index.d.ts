@@ -2,6 +2,7 @@ export type Change = import("./lib/shapes.js").Change;
 export type Consistency = import("./lib/shapes.js").Consistency;
 export type Election = import("./lib/shapes.js").Election;
 export type Entry = import("./lib/shapes.js").Entry;
+export type ListOptions = import("./lib/shapes.js").ListOptions;
 export type Lock = import("./lib/shapes.js").Lock;
 export type Mirror = import("./lib/shapes.js").Mirror;
 export type Options = import("./lib/shapes.js").Options;

@@ -8,7 +8,7 @@ from ._calls import Calls
 from ._io import Coro, Signal, T
 from ._lock_contexts import AsyncLockContext
 from ._locks import Campaign, Lock, LockOptions
-from ._reads import Listing
+from ._reads import Listing, ListOptions
 from ._redirects import environment
 from ._requests import Consistency, Duration
 from ._responses import Entry
@@ -60,26 +60,40 @@ class AsyncStore(Calls):
         prefix: str = "",
         *,
         after: str | None = None,
+        before: str | None = None,
+        reverse: bool = False,
+        delimiter: str | None = None,
         limit: int | None = None,
         consistency: Consistency | None = None,
     ) -> AsyncIterator[Entry]:
-        """Yields the entries whose keys begin with the prefix, in byte order.
+        """Yields the entries whose keys begin with the prefix, in byte order or in `reverse`.
 
-        It starts after the full key `after`, which need not exist. A listing is not a snapshot.
-        It reads at `quorum` whatever the client's level, unless you pass `consistency="one"`.
+        `after` and `before` are exclusive bounds in either direction. They are full keys, which
+        need not exist. Keys that contain the `delimiter` after the prefix are skipped.
+
+        A listing is not a snapshot. It reads at `quorum` whatever the client's level, unless you
+        pass `consistency="one"`.
         """
-        return _flatten(Listing(self._transport, prefix, limit, consistency, after=after).entries)
+        options = ListOptions(after, before, reverse, delimiter, limit, consistency)
+        return _flatten(Listing(self._transport, prefix, options).entries)
 
     def keys(
         self,
         prefix: str = "",
         *,
         after: str | None = None,
+        before: str | None = None,
+        reverse: bool = False,
+        delimiter: str | None = None,
         limit: int | None = None,
         consistency: Consistency | None = None,
     ) -> AsyncIterator[str]:
-        """Like `list`, without the values."""
-        return _flatten(Listing(self._transport, prefix, limit, consistency, after=after).keys)
+        """Like `list`, without the values.
+
+        With a `delimiter`, it also yields each folder of skipped keys, such as `users/`.
+        """
+        options = ListOptions(after, before, reverse, delimiter, limit, consistency)
+        return _flatten(Listing(self._transport, prefix, options).keys)
 
     def watch(
         self,

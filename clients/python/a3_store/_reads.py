@@ -2,10 +2,11 @@
 
 import math
 from collections.abc import Iterable
+from dataclasses import dataclass
 
 from . import _batches
 from ._errors import IncompleteResponse, StoreError
-from ._io import Signal
+from ._io import Signal, T
 from ._requests import (
     LISTING_LEVELS,
     Callback,
@@ -14,6 +15,7 @@ from ._requests import (
     check_level,
     check_type,
     integer,
+    key_bytes,
     key_path,
     target,
 )
@@ -54,8 +56,7 @@ async def read_many(
     try:
         results = await _batches.run(transport, operations, level, stop)
     except StoreError as error:
-        if error.code == "bad-parameters" and "omit_large" in str(error):
-            error.args = (f"{error}. This package needs a3.store 0.14.0: upgrade the nodes first",)
+        _explain_old_node(error)
         raise
 
     found = {key: state for key, result in results.items() if (state := _state_of(result))}
@@ -99,6 +100,35 @@ def _state_of(result: Json) -> ReadResult | None:
     return (None, result.get("version", "")) if result["status"] == 404 else None
 
 
+def _explain_old_node(error: StoreError) -> None:
+    if error.code == "bad-parameters" and "unknown" in str(error):
+        error.args = (f"{error}. This package needs a3.store 0.14.0: upgrade the nodes first",)
+
+
+@dataclass(frozen=True)
+class ListOptions:
+    after: str | None = None
+    before: str | None = None
+    reverse: bool = False
+    delimiter: str | None = None
+    limit: int | None = None
+    consistency: Consistency | None = None
+
+    def __post_init__(self) -> None:
+        texts = {"after": self.after, "before": self.before, "delimiter": self.delimiter}
+        for name, text in texts.items():
+            if text is not None:
+                check_type(name, text, str)
+            # Every key is after the empty one, but the others would be ambiguous.
+            if text == "" and name != "after":
+                raise ValueError(f"{name} must not be empty")
+
+        check_type("reverse", self.reverse, bool)
+        check_level(self.consistency, LISTING_LEVELS)
+        if self.limit is not None and integer("limit", self.limit) < 0:
+            raise ValueError(f"limit must not be negative, got {self.limit}")
+
+
 class Listing:
     """Pages through the keys under a prefix.
 
@@ -109,48 +139,60 @@ class Listing:
         self,
         transport: Transport,
         prefix: str,
-        limit: int | None = None,
-        level: Consistency | None = None,
+        options: ListOptions | None = None,
         stop: Signal | None = None,
-        after: str | None = None,
     ) -> None:
         check_type("the prefix", prefix, str)
-        if after is not None:
-            check_type("after", after, str)
-        check_level(level, LISTING_LEVELS)
 
         self.transport = transport
         self.prefix = prefix
-        self.level: Consistency = level or "quorum"
+        self.options = options = options or ListOptions()
+        self.level: Consistency = options.consistency or "quorum"
         """The client's default level does not apply, so only an explicit `one` can miss keys."""
         self.stop = stop
-        self.position = {"after": after or None}
-        """The query parameter that says where the next page starts."""
+        self.cursor: str | None = None
         self.page_size = PAGE_SIZE_MAX
-        self.remaining = math.inf if limit is None else integer("limit", limit)
-        if self.remaining < 0:
-            raise ValueError(f"limit must not be negative, got {limit}")
+        self.remaining = math.inf if options.limit is None else integer("limit", options.limit)
+        self.skipped_folders = 0
+        """Pages grow by this much, or a small limit would take a request for each folder."""
 
     async def keys(self) -> list[str] | None:
-        return [key_of(item) for item in await self._page(None)] if self.remaining else None
+        """Returns the keys and the folders."""
+        if not self.remaining:
+            return None
+
+        page = await self._page(None)
+        names = [key_of(item) for item in page["items"]]
+        if folders := page.get("common_prefixes"):
+            names += [key_of(folder, "prefix") for folder in folders]
+            names.sort(key=key_bytes, reverse=self.options.reverse)
+        return self._take(names)
 
     async def entries(self) -> list[Entry] | None:
         if not self.remaining:
             return None
 
+        page = await self._page("true")
+        self.skipped_folders += len(page.get("common_prefixes", []))
+
         entries = []
-        for item in await self._page("true"):
+        for item in page["items"]:
             if "value" in item or "value_base64" in item:
                 entries.append(entry_of(item))
             elif entry := (await read(self.transport, key_of(item), self.level, stop=self.stop))[0]:
                 # The listing omits the value of a corrupt copy, so it was read separately.
                 entries.append(entry)
-        return entries
+        return self._take(entries)
 
-    async def _page(self, values: str | None) -> list[Json]:
-        self.page_size = int(min(self.page_size, self.remaining))
-        query = {"prefix": self.prefix or None, "values": values, "consistency": self.level}
-        path = target("/kv", **query, **self.position)
+    def _take(self, results: list[T]) -> list[T]:
+        """Returns those of a page's results that are within the limit."""
+        count = int(min(len(results), self.remaining))
+        self.remaining = self.remaining - count if self.cursor else 0
+        return results[:count]
+
+    async def _page(self, values: str | None) -> Json:
+        self.page_size = int(min(self.page_size, self.remaining + self.skipped_folders))
+        path = self._path(values)
         request = Request("GET", target(path, limit=self.page_size))
 
         def shrink(error: StoreError) -> None:
@@ -160,11 +202,30 @@ class Listing:
                 self.page_size = math.ceil(self.page_size / PAGE_SHRINK_FACTOR)
                 request.target = target(path, limit=self.page_size)
 
-        page = await self.transport.request(
-            request, lambda response: response.json_with("items"), stop=self.stop, on_slow=shrink
-        )
+        try:
+            page = await self.transport.request(
+                request, lambda reply: reply.json_with("items"), stop=self.stop, on_slow=shrink
+            )
+        except StoreError as error:
+            _explain_old_node(error)
+            raise
 
-        self.position = {"cursor": page["next"]}
-        self.remaining = self.remaining - len(page["items"]) if page["next"] else 0
+        self.cursor = page["next"]
         self.page_size = min(2 * self.page_size, PAGE_SIZE_MAX)
-        return list(page["items"])
+        return page
+
+    def _path(self, values: str | None) -> str:
+        options = self.options
+        # Going forward, the cursor replaces `after`.
+        after = options.after if options.reverse or not self.cursor else None
+        return target(
+            "/kv",
+            prefix=self.prefix or None,
+            values=values,
+            consistency=self.level,
+            after=after or None,
+            before=options.before,
+            reverse="true" if options.reverse else None,
+            delimiter=options.delimiter,
+            cursor=self.cursor,
+        )

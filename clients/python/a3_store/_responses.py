@@ -148,10 +148,10 @@ def error_of(status: int, problem: Json) -> StoreError:
     return error
 
 
-def key_of(item: Json) -> str:
-    if "key_base64" in item:
-        return base64.b64decode(item["key_base64"]).decode(errors="surrogateescape")
-    return str(item["key"])
+def key_of(item: Json, field: str = "key") -> str:
+    if encoded := item.get(f"{field}_base64"):
+        return base64.b64decode(encoded).decode(errors="surrogateescape")
+    return str(item[field])
 
 
 def entry_of(item: Json) -> Entry:

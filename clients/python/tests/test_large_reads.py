@@ -83,3 +83,13 @@ def test_node_that_cannot_omit_values_needs_an_upgrade(store: Store, key: str, b
 
     with pytest.raises(StoreError, match="upgrade the nodes first"):
         store.get_many([key])
+
+
+def test_node_that_cannot_list_in_reverse_needs_an_upgrade(store: Store, key: str, before_send: Spy) -> None:
+    def make_option_unknown(request: Request) -> None:
+        request.target = request.target.replace("reverse=", "reversed=")
+
+    before_send(make_option_unknown)
+
+    with pytest.raises(StoreError, match="upgrade the nodes first"):
+        list(store.keys(key, reverse=True))

@@ -47,3 +47,36 @@ def test_delete_many_checks_all_keys_first(store: Store, key: str) -> None:
         store.delete_many([key, "k" * 1025])
 
     assert store.exists(key)
+
+
+def test_bounds_apply_in_both_directions_across_pages(store: Store, key: str) -> None:
+    keys = [f"{key}{number:04}" for number in range(1010)]
+    store.put_many(dict.fromkeys(keys, "value"))
+    after, before = keys[2], keys[-2]
+
+    assert list(store.keys(key, after=after, before=before)) == keys[3:-2]
+    assert list(store.keys(key, after=after, before=before, reverse=True)) == keys[3:-2][::-1]
+    assert [entry.key for entry in store.list(key, before=before, reverse=True, limit=2)] == [keys[-3], keys[-4]]
+
+
+def test_keys_include_folders_in_byte_order(store: Store, key: str) -> None:
+    # In the order of strings, the last two would be the other way round.
+    names = [key + name for name in ("a", "a/", "b", "\udc80/", "é")]
+    store.put_many({name + "1" if name.endswith("/") else name: "value" for name in names})
+    store.put(key + "a/2", "value")
+
+    assert list(store.keys(key, delimiter="/")) == names
+    assert list(store.keys(key, delimiter="/", limit=2)) == names[:2]
+    assert list(store.keys(key, delimiter="/", reverse=True)) == names[::-1]
+
+
+def test_entries_skip_folders_without_counting_them(store: Store, key: str) -> None:
+    store.put_many({f"{key}{number:02}/file": "value" for number in range(20)})
+    store.put_many({key + name: "value" for name in "abcd"})
+
+    assert [entry.key for entry in store.list(key, delimiter="/", limit=2)] == [key + "a", key + "b"]
+
+
+def test_empty_upper_bound_is_not_taken_for_none(store: Store) -> None:
+    with pytest.raises(ValueError, match="before must not be empty"):
+        store.keys(before="")

@@ -108,6 +108,13 @@ export type ReadOptions = Level & Optional<{
     timeout: number;
     onTrace: (trace: any) => void;
 }>;
+export type ListOptions = Level & Optional<{
+    after: string;
+    before: string;
+    reverse: boolean;
+    delimiter: string;
+    limit: number;
+}>;
 export type Receipts = Optional<{
     onReceipt: (receipt: Receipt) => void;
 }>;

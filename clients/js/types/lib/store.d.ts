@@ -118,27 +118,26 @@ export class Store {
         contentType: string;
     }>): Promise<Map<string, string>>;
     /**
-     * Yields the entries whose keys begin with the prefix, in byte order. It starts after the full
-     * key `after`, which need not exist. A listing is not a snapshot. It reads at `quorum`
-     * whatever the client's level, unless you pass `consistency: "one"`.
+     * Yields the entries whose keys begin with the prefix, in byte order or in `reverse`.
+     *
+     * `after` and `before` are exclusive bounds in either direction. They are full keys, which need
+     * not exist. Keys that contain the `delimiter` after the prefix are skipped.
+     *
+     * A listing is not a snapshot. It reads at `quorum` whatever the client's level, unless you pass
+     * `consistency: "one"`.
      * @param {string} prefix
-     * @param {Level & Optional<{after: string, limit: number}>} options
+     * @param {ListOptions} options
      * @returns {AsyncGenerator<Entry>}
      */
-    list(prefix?: string, options?: Level & Optional<{
-        after: string;
-        limit: number;
-    }>): AsyncGenerator<Entry>;
+    list(prefix?: string, options?: ListOptions): AsyncGenerator<Entry>;
     /**
-     * Like `list`, without the values.
+     * Like `list`, without the values. With a `delimiter`, it also yields each folder of skipped
+     * keys, such as `users/`.
      * @param {string} prefix
-     * @param {Level & Optional<{after: string, limit: number}>} options
+     * @param {ListOptions} options
      * @returns {AsyncGenerator<string>}
      */
-    keys(prefix?: string, options?: Level & Optional<{
-        after: string;
-        limit: number;
-    }>): AsyncGenerator<string>;
+    keys(prefix?: string, options?: ListOptions): AsyncGenerator<string>;
     /**
      * Deletes the values of those keys that have one. It is not atomic: after an error, some values
      * may be deleted.
@@ -229,6 +228,7 @@ import type { Optional } from "./shapes.js";
 import type { Receipts } from "./shapes.js";
 import type { Ttl } from "./shapes.js";
 import type { Level } from "./shapes.js";
+import type { ListOptions } from "./shapes.js";
 import type { Lock } from "./shapes.js";
 import type { Election } from "./shapes.js";
 import type { Change } from "./shapes.js";
