@@ -29,6 +29,7 @@ def arguments(description: str) -> argparse.Namespace:
     parser.add_argument("names", nargs="*", default=["*"], metavar="NAME", help="features to measure, or patterns such as 'js-*' (all)")
     parser.add_argument("--list", action="store_true", help="list the features instead of measuring them")
     parser.add_argument("--size", choices=SIZES, default="all", help="which inputs to use (all)")
+    parser.add_argument("--copies", type=int, choices=(2, 3), default=3, help="number of replicas in a3.store; etcd always has three (3)")
     parser.add_argument("--rounds", type=int, default=ROUNDS, help=f"number of times to measure each side ({ROUNDS})")
     options = parser.parse_args()
 
@@ -57,7 +58,7 @@ def measure(stores: Stores, feature: Feature, size: int, rounds: int) -> list[Ro
 def measure_group(group: list[Feature], options: argparse.Namespace) -> list[Row]:
     """Prints each row to stderr as soon as it is known."""
     rows = []
-    with Stores() as stores:
+    with Stores(options.copies) as stores:
         for feature in selected(group, options.names):
             for size in feature.inputs.sizes[SIZES[options.size]]:
                 measured = measure(stores, feature, size, options.rounds)
@@ -90,5 +91,6 @@ def run(description: str) -> None:
         rows = [row for group in GROUPS for row in measure_group(group, options)]
 
     say(f"\n{table(rows)}\n")
-    say(f"Measured {run_command(program(), '--version').strip()} beside {etcd_member.label()} in {time.monotonic() - began:.0f} s.")
+    version = run_command(program(), "--version").strip()
+    say(f"Measured {version} with {options.copies} copies beside {etcd_member.label()} in {time.monotonic() - began:.0f} s.")
     say("Results are medians. A ratio is a3.store's result divided by the baseline's in the same round, so lower is better.")

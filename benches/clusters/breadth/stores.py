@@ -35,8 +35,8 @@ def store_of(cluster: Cluster) -> Store:
 
 
 @contextlib.contextmanager
-def new_a3() -> Iterator[Store]:
-    with Cluster(rf=3, REQUEST_TIMEOUT="10s") as cluster:
+def new_a3(copies: int) -> Iterator[Store]:
+    with Cluster(rf=copies, REQUEST_TIMEOUT="10s") as cluster:
         yield store_of(cluster)
 
 
@@ -56,8 +56,9 @@ def new_directory() -> Iterator[pathlib.Path]:
 class Stores(contextlib.ExitStack):
     """The clusters and clients that a group of features shares. Each starts on first use, and stops when the group is done."""
 
-    def __init__(self) -> None:
+    def __init__(self, copies: int) -> None:
         super().__init__()
+        self.copies = copies
         self.resources: dict[Hashable, Any] = {}
 
     def shared(self, start: Callable[..., contextlib.AbstractContextManager[Resource]], *arguments: Hashable) -> Resource:
@@ -68,7 +69,7 @@ class Stores(contextlib.ExitStack):
 
     @property
     def a3(self) -> Store:
-        return self.shared(new_a3)
+        return self.shared(new_a3, self.copies)
 
     @property
     def etcd(self) -> Store:

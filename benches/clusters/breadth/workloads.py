@@ -13,6 +13,7 @@ from .trial import Trial
 # How often a bulk read is repeated on the same keys.
 READS = 3
 LARGE_VALUES_PER_READ = 20
+LATEST_COUNT = 50
 
 
 def each(keys: Iterable[str]) -> list[tuple[str]]:
@@ -138,6 +139,13 @@ def list_entries(trial: Trial, count: int) -> float:
 
 def list_keys(trial: Trial, count: int) -> float:
     return read_repeatedly(trial, "keys", trial.prefix, list(trial.stored(data.entries(trial.prefix, count))))
+
+
+def latest(trial: Trial, count: int) -> float:
+    entries = trial.stored(data.entries(trial.prefix, count))
+    seconds, results = trial.time("latest", [(trial.prefix, LATEST_COUNT)] * READS)
+    verify("the latest values", results, [list(reversed(entries.values()))[:LATEST_COUNT]] * READS)
+    return seconds
 
 
 def mirror(trial: Trial, count: int) -> float:

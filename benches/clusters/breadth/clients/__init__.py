@@ -12,6 +12,7 @@
 | `clear()`, in an adapter | |
 | `has_many(keys)` | whether each key exists |
 | `keys(prefix)` | the keys in order |
+| `latest(prefix, count)` | the values of the last keys, in reverse order |
 | `watch(prefix)`, `unwatch()` | |
 | `put_and_await_change(key, value)` | the value that the watch reported |
 | `lock_and_unlock(key)` | the fencing token |

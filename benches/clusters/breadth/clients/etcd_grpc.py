@@ -121,6 +121,9 @@ class EtcdGrpc(Client):
     def entries(self, prefix: str) -> dict[str, bytes]:
         return {entry.key.decode(): entry.value for entry in self.range(**prefix_range(prefix)).kvs}
 
+    def latest(self, prefix: str, count: int) -> list[bytes]:
+        return [entry.value for entry in self.range(**prefix_range(prefix), sort_order=rpc.RangeRequest.DESCEND, limit=count).kvs]
+
     def keys(self, prefix: str) -> list[str]:
         return [entry.key.decode() for entry in self.range(**prefix_range(prefix), keys_only=True).kvs]
 

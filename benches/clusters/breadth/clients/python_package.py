@@ -55,11 +55,17 @@ class PythonPackage(Client):
     def get_many(self, keys: list[str]) -> dict[str, bytes]:
         return {key: entry.value for key, entry in self.client.get_many(keys).items()}
 
+    def delete_many(self, keys: list[str]) -> None:
+        self.client.delete_many(keys)
+
     def delete_prefix(self, prefix: str) -> None:
         self.client.delete_prefix(prefix)
 
     def entries(self, prefix: str) -> dict[str, bytes]:
         return {entry.key: entry.value for entry in self.client.list(prefix)}
+
+    def latest(self, prefix: str, count: int) -> list[bytes]:
+        return [entry.value for entry in self.client.list(prefix, reverse=True, limit=count)]
 
     def keys(self, prefix: str) -> list[str]:
         return list(self.client.keys(prefix))

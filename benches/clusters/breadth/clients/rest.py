@@ -103,6 +103,10 @@ class Rest(Client):
     def entries(self, prefix: str) -> dict[str, bytes]:
         return {item["key"]: decoded(item) for item in self.listing(f"prefix={prefix}&values=true")}
 
+    def latest(self, prefix: str, count: int) -> list[bytes]:
+        page = self.send("GET", f"/kv?prefix={prefix}&values=true&reverse=true&limit={count}").json()
+        return [decoded(item) for item in page["items"]]
+
     def keys(self, prefix: str) -> list[str]:
         return [item["key"] for item in self.listing(f"prefix={prefix}")]
 

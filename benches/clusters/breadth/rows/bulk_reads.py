@@ -24,8 +24,8 @@ def has_scrubbed(port: int) -> bool:
 
 
 @contextlib.contextmanager
-def full_a3(keys: int) -> Iterator[Store]:
-    with new_a3() as store:
+def full_a3(keys: int, copies: int) -> Iterator[Store]:
+    with new_a3(copies) as store:
         with Rest(store) as rest:
             rest.put_many(data.entries(PREFIX, keys))
         # The scrub that follows a node's start must not count as the cost of a command.
@@ -42,7 +42,7 @@ def full_etcd(keys: int) -> Iterator[Store]:
 
 
 def backup(stores: Stores, keys: int) -> Sample:
-    store = stores.shared(full_a3, keys)
+    store = stores.shared(full_a3, keys, stores.copies)
     with new_directory() as directory, cost_of(store) as sample:
         summary = A3Command(store).summary("backup", "--cluster", str(directory))
 
@@ -52,13 +52,18 @@ def backup(stores: Stores, keys: int) -> Sample:
 
 
 def node_backup(stores: Stores, keys: int) -> Sample:
-    store = stores.shared(full_a3, keys)
+    store = stores.shared(full_a3, keys, stores.copies)
     with new_directory() as directory:
         with cost_of(store) as sample:
             A3Command(store).run("backup", "--node", str(directory / "node.db"))
 
         with contextlib.closing(sqlite3.connect(directory / "node.db")) as database:
-            verify("keys in the backup", database.execute("SELECT count(*) FROM records").fetchone()[0], keys)
+            count = database.execute("SELECT count(*) FROM records").fetchone()[0]
+
+    if stores.copies == len(store.ports):
+        verify("keys in the backup", count, keys)
+    else:
+        verify("the backup has the node's share of the keys", keys // 2 < count < keys, True)
     return sample
 
 
@@ -75,7 +80,7 @@ def etcd_snapshot(stores: Stores, keys: int) -> Sample:
 
 
 def export(stores: Stores, keys: int) -> Sample:
-    store = stores.shared(full_a3, keys)
+    store = stores.shared(full_a3, keys, stores.copies)
     with cost_of(store) as sample:
         output = A3Command(store).run("export")
 
@@ -93,7 +98,7 @@ def etcd_export(stores: Stores, keys: int) -> Sample:
 
 
 def list_all(stores: Stores, keys: int) -> Sample:
-    return listing_cost(A3Command(stores.shared(full_a3, keys)), keys)
+    return listing_cost(A3Command(stores.shared(full_a3, keys, stores.copies)), keys)
 
 
 def etcd_list_all(stores: Stores, keys: int) -> Sample:
@@ -109,7 +114,7 @@ def listing_cost(client: A3Command | Etcdctl, keys: int) -> Sample:
 
 
 def disk_usage(stores: Stores, keys: int) -> Sample:
-    store = stores.shared(full_a3, keys)
+    store = stores.shared(full_a3, keys, stores.copies)
     with cost_of(store) as sample:
         summary = A3Command(store).summary("du")
 

@@ -35,16 +35,16 @@ def import_file(keys: int) -> Iterator[pathlib.Path]:
 
 
 @contextlib.contextmanager
-def backup_directory(file: pathlib.Path) -> Iterator[pathlib.Path]:
+def backup_directory(file: pathlib.Path, copies: int) -> Iterator[pathlib.Path]:
     with new_directory() as directory:
-        with new_a3() as store:
+        with new_a3(copies) as store:
             A3Command(store).run("import", str(file))
             A3Command(store).run("backup", "--cluster", str(directory))
         yield directory
 
 
-def load_with(command: str, source: pathlib.Path, keys: int) -> Sample:
-    with new_a3() as store:
+def load_with(stores: Stores, command: str, source: pathlib.Path, keys: int) -> Sample:
+    with new_a3(stores.copies) as store:
         with cost_of(store) as sample:
             summary = A3Command(store).summary(command, str(source))
 
@@ -54,15 +54,15 @@ def load_with(command: str, source: pathlib.Path, keys: int) -> Sample:
 
 
 def import_keys(stores: Stores, keys: int) -> Sample:
-    return load_with("import", stores.shared(import_file, keys), keys)
+    return load_with(stores, "import", stores.shared(import_file, keys), keys)
 
 
 def restore(stores: Stores, keys: int) -> Sample:
-    return load_with("restore", stores.shared(backup_directory, stores.shared(import_file, keys)), keys)
+    return load_with(stores, "restore", stores.shared(backup_directory, stores.shared(import_file, keys), stores.copies), keys)
 
 
 def delete_prefix(stores: Stores, keys: int) -> Sample:
-    with new_a3() as store:
+    with new_a3(stores.copies) as store:
         A3Command(store).run("import", str(stores.shared(import_file, keys)))
 
         with cost_of(store) as sample:

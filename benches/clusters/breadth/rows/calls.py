@@ -9,6 +9,8 @@ from ..trial import Interface, Workload
 
 LARGE_VALUES = Inputs((5000, 500_000), "{:,} bytes")
 MANY_LARGE_VALUES = Inputs(LARGE_VALUES.sizes, f"{workloads.LARGE_VALUES_PER_READ} × {{:,}} bytes")
+# etcd sorts the whole range to reverse it, so only the small input is close to its best case.
+HISTORIES = Inputs((100, 10_000), f"{workloads.LATEST_COUNT} of {{:,}} keys")
 COUNTER = Inputs((1,), "{} counter")
 
 BASELINES = {REST: ETCD, LINEARIZABLE_REST: ETCD, CLI: ETCDCTL, PYTHON: ETCD, JS: JS_ETCD}
@@ -48,8 +50,9 @@ FEATURES = [
     *beside_etcd("get-many", workloads.get_many, KEYS, REST, PYTHON, JS),
     *beside_etcd("list", workloads.list_entries, KEYS, REST, PYTHON, JS),
     *beside_etcd("keys", workloads.list_keys, KEYS, REST, CLI, PYTHON, JS),
+    *beside_etcd("latest", workloads.latest, HISTORIES, REST, PYTHON, JS),
     *beside_etcd("mirror", workloads.mirror, KEYS, PYTHON, JS),
-    *beside_etcd("delete-many", workloads.delete_many, KEYS, REST),
+    *beside_etcd("delete-many", workloads.delete_many, KEYS, REST, PYTHON, JS),
     *beside_etcd("delete-prefix", workloads.delete_prefix, KEYS, CLI, PYTHON, JS),
     # These come last, because the large databases that they leave would affect the others.
     *beside_etcd("put-large", workloads.put, LARGE_VALUES, REST, CLI, PYTHON, JS),

@@ -69,6 +69,15 @@ module.exports = ([leader]) => {
       return Object.fromEntries(found.map(({ key, value }) => [key.toString(), value]));
     },
 
+    async delete_many(keys) {
+      await transact(keys.map((key) => ({ request_delete_range: { key: Buffer.from(key) } })));
+    },
+
+    async latest(prefix, limit) {
+      const { kvs } = await etcd.getAll().prefix(prefix).sort("Key", "Descend").limit(limit).exec();
+      return kvs.map((entry) => entry.value);
+    },
+
     async mirror(prefix) {
       await watch(prefix);
       const found = await entries(prefix);

@@ -39,10 +39,16 @@ module.exports = (addresses) => {
     merge: (key, patch) => store.merge(key, patch),
     put_many: (entries) => store.putMany(entries),
     get_many: async (keys) => valuesByKey((await store.getMany(keys)).values()),
+    delete_many: (keys) => store.deleteMany(keys),
     delete_prefix: (prefix) => store.deletePrefix(prefix),
     entries: async (prefix) => valuesByKey(await collect(store.list(prefix))),
     keys: (prefix) => collect(store.keys(prefix)),
     lock_and_unlock: (key) => store.lock(key, (lock) => lock.fence),
+
+    async latest(prefix, limit) {
+      const entries = await collect(store.list(prefix, { reverse: true, limit }));
+      return entries.map((entry) => entry.value);
+    },
 
     async mirror(prefix) {
       const mirror = await store.mirror(prefix);
