@@ -1,7 +1,7 @@
 """Imports, restores and prefix deletions. Each measurement has a new cluster.
 
 The baseline of all three is loading the same keys into etcd, which has no import and restores only offline. Deleting a range
-is much cheaper than that in etcd, so `cli-delete-prefix` and the packages' rows also compare with it.
+is much cheaper than that in etcd, so `delete-range`, `cli-delete-prefix` and the packages' rows also compare with it.
 """
 
 import contextlib
@@ -10,7 +10,7 @@ import pathlib
 from collections.abc import Iterator
 
 from .. import data
-from ..clients.command_line import A3Command
+from ..clients.command_line import A3Command, Etcdctl
 from ..clients.etcd_grpc import EtcdGrpc
 from ..clients.rest import Rest
 from ..cost import cost_of
@@ -18,6 +18,7 @@ from ..feature import Feature, Inputs, Sample, verify
 from ..stores import Store, Stores, new_a3, new_directory, new_etcd
 
 PREFIX = "bulk/"
+INPUTS = Inputs((300, 30_000), "{:,} keys")
 
 
 def count_keys(store: Store) -> int:
@@ -83,7 +84,21 @@ def load_etcd(_: Stores, keys: int) -> Sample:
     return sample
 
 
+def delete_in_etcd(_: Stores, keys: int) -> Sample:
+    with new_etcd() as store, EtcdGrpc(store) as etcd:
+        etcd.put_many(data.entries(PREFIX, keys))
+
+        with cost_of(store) as sample:
+            Etcdctl(store).delete_prefix(PREFIX)
+
+        verify("remaining keys", etcd.keys(PREFIX), [])
+    return sample
+
+
 FEATURES = [
-    Feature(name, Inputs((300, 30_000), "{:,} keys"), measure, "loading etcd in transactions of 128", load_etcd, has_warmup=False)
-    for name, measure in {"import": import_keys, "restore": restore, "delete-prefix": delete_prefix}.items()
+    *(
+        Feature(name, INPUTS, measure, "loading etcd in transactions of 128", load_etcd, has_warmup=False)
+        for name, measure in {"import": import_keys, "restore": restore, "delete-prefix": delete_prefix}.items()
+    ),
+    Feature("delete-range", INPUTS, delete_prefix, "`etcdctl del --prefix`", delete_in_etcd, has_warmup=False),
 ]
