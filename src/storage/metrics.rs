@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use rusqlite::ErrorCode;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::key_list::cursor::ListError;
+use crate::key_list::chain::ListError;
 
 /// How many distinct damaged keys are counted, which limits the memory for their hashes.
 const DAMAGED_KEYS_MAX: usize = 100_000;
@@ -88,9 +88,10 @@ impl Metrics {
         }
     }
 
-    /// Lets a row count once, no matter whether the writer or a reader finds the damage.
+    /// Lets damage count once, no matter whether the writer or a reader finds it.
     pub(crate) fn share_damaged_keys_with(&mut self, other: &Self) {
         self.damaged_key_hashes = Arc::clone(&other.damaged_key_hashes);
+        self.is_key_list_damaged = Arc::clone(&other.is_key_list_damaged);
     }
 
     /// Counts and logs a damaged row, and requests an early scrub of its slot.
@@ -103,7 +104,7 @@ impl Metrics {
         std::mem::take(&mut self.suspect_slots.lock())
     }
 
-    /// Returns `None` if a read has met a damaged entry, and requests a rebuild of the list.
+    /// Returns `None` if a read has met a broken chain, and requests a rebuild of the list.
     pub(crate) fn unless_key_list_is_damaged<T>(
         &self,
         read: Result<T, ListError>,
@@ -111,13 +112,17 @@ impl Metrics {
         match read {
             Ok(found) => Ok(Some(found)),
             Err(ListError::Sqlite(error)) => Err(error),
-            Err(error @ ListError::DamagedEntry) => {
-                self.damaged_rows.increment(1);
-                if !self.is_key_list_damaged.swap(true, Ordering::Relaxed) {
-                    tracing::error!("{error}, so the list will be rebuilt");
-                }
+            Err(ListError::BrokenChain) => {
+                self.report_damaged_key_list();
                 Ok(None)
             }
+        }
+    }
+
+    pub(crate) fn report_damaged_key_list(&self) {
+        self.damaged_rows.increment(1);
+        if !self.is_key_list_damaged.swap(true, Ordering::Relaxed) {
+            tracing::error!("the list of keys is damaged, so it will be rebuilt");
         }
     }
 

@@ -73,7 +73,7 @@ pub trait HashTreeStore: Send + Sync {
     /// runs one short step, and says how many keys it has mended.
     fn check_key_list(&self) -> BoxStream<'static, Result<u64, StoreError>>;
 
-    /// Rebuilds that list if a read has met a damaged entry, and returns whether it did. Writes
+    /// Rebuilds that list if it has turned out to be damaged, and returns whether it did. Writes
     /// wait meanwhile.
     fn rebuild_key_list_if_damaged(&self) -> StoreFuture<bool>;
 

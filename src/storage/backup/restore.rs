@@ -61,7 +61,7 @@ use crate::database::files::sync_directory;
 use crate::database::migrations::{self, MigrationError};
 use crate::database::schema::{self, SCHEMA_VERSION};
 use crate::engine::expiry;
-use crate::key_list::rebuild::rebuild;
+use crate::key_list::rebuild::{self, Disposal};
 use crate::startup::data_dir::{
     CA_IDS_FILE, DATABASE_FILE, DataDir, LOCK_FILE, RESTORE_MARKER_FILE, set_secured,
 };
@@ -378,10 +378,7 @@ impl Restore<'_> {
             MigrationError::NewerSchema { found } => {
                 RestoreError::NewerSchema { path: self.options.file.clone(), found }
             }
-            MigrationError::Space(reason) => RestoreError::Sqlite {
-                path: self.database_path.to_owned(),
-                reason: reason.to_string(),
-            },
+            MigrationError::Space(reason) => io_error(self.database_path)(io::Error::other(reason)),
             MigrationError::Sqlite(error) => self.classify_error(error),
         })
     }
@@ -545,7 +542,8 @@ fn rebuild_lists(conn: &Connection, seed: TokenSeed) -> rusqlite::Result<()> {
          WHERE value IS NULL AND large IS NULL;",
     )?;
     fill_expiry_list(&transaction, seed)?;
-    rebuild(&transaction, &transaction, seed)?;
+    rebuild::clear(&transaction, Disposal::Drop)?;
+    rebuild::fill(&transaction, &transaction, seed)?;
     transaction.commit()
 }
 

@@ -5,14 +5,11 @@
 //! - A file with a newer schema is rejected and left unchanged, because an older release could not
 //!   uphold the guarantees of the newer one.
 
-use std::path::Path;
-
-use a3_types::{SlotSet, TokenSeed};
+use a3_types::{Slot, TokenSeed};
 use rusqlite::{Connection, TransactionBehavior};
 
-use super::connection::{self, Role};
 use super::schema::{self, MIGRATIONS, SCHEMA_VERSION};
-use crate::key_list;
+use crate::key_list::gaps::Gap;
 use crate::key_list::rebuild::{self, LackOfSpace};
 
 const FIRST_SCHEMA_WITH_KEY_LIST: u32 = 11;
@@ -58,23 +55,18 @@ pub(crate) fn migrate(
 }
 
 fn fill_key_list(conn: &Connection, seed: Option<TokenSeed>) -> Result<(), MigrationError> {
-    let Some((seed, path)) = seed.zip(conn.path()) else {
+    let Some(seed) = seed else {
         if conn.prepare("SELECT 1 FROM records")?.exists([])? {
-            key_list::mark_unlisted(conn, SlotSet::ALL)?;
+            Slot::all().try_for_each(|slot| Gap::default().record(conn, slot))?;
         }
         return Ok(());
     };
 
-    let reader = connection::open(Path::new(path), Role::UnmappedReader)?;
+    let reader = rebuild::open_reader(conn)?;
     rebuild::check_space(&reader)?;
 
     tracing::info!("upgrading the database, which takes a few seconds per million keys");
-    let unlisted = rebuild::rebuild(conn, &reader, seed)?;
-    if !unlisted.is_empty() {
-        let slots = unlisted.count();
-        tracing::warn!(slots, "some slots have damaged records, and are not listed until a scrub");
-    }
-    Ok(())
+    Ok(rebuild::fill(conn, &reader, seed)?)
 }
 
 #[cfg(test)]

@@ -24,8 +24,10 @@ pub(crate) const MIGRATIONS: &[&str] = &[
     include_str!("../schema/0008.sql"),
     include_str!("../schema/0009.sql"),
     include_str!("../schema/0010.sql"),
-    include_str!("../schema/0011.sql"),
+    KEY_LIST_MIGRATION,
 ];
+
+pub(crate) const KEY_LIST_MIGRATION: &str = include_str!("../schema/0011.sql");
 
 /// The schema version that this release writes.
 pub(crate) const SCHEMA_VERSION: u32 = MIGRATIONS.len() as u32;

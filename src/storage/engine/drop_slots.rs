@@ -28,7 +28,7 @@ use rusqlite::{Connection, OptionalExtension, params};
 
 use super::{Batch, MutationOutcome, STEP_BYTES_MAX};
 use crate::index::hashtree::HashTreeChange;
-use crate::key_list;
+use crate::key_list::{Section, gaps};
 use crate::tables::register::{self, RegisterHead};
 use crate::tables::row::{self, LoadedRow};
 use crate::tables::slot_count::{RowSize, SlotCount};
@@ -64,7 +64,7 @@ impl Batch<'_> {
         if !has_more {
             // Any entries still in the tombstone list were left behind by damaged records.
             conn.prepare_cached("DELETE FROM tombstones WHERE slot = ?1")?.execute([slot.0])?;
-            key_list::mark_listed(conn, slot)?;
+            gaps::close(conn, slot)?;
             self.drop_floor(slot)?;
         }
         Ok(MutationOutcome::DroppedPart(dropped, has_more))
@@ -103,8 +103,9 @@ impl Batch<'_> {
             .execute(params![stored_slot, raw_key])?;
 
         // The entry with a stray row's key may belong to an intact row in another slot.
-        if i64::from(seed.token(raw_key).slot().0) == stored_slot {
-            key_list::set_entry(conn, raw_key, None)?;
+        let slot = seed.token(raw_key).slot();
+        if i64::from(slot.0) == stored_slot && !raw_key.is_empty() {
+            self.move_entry(slot, raw_key, &Section::BOTH, None)?;
         }
         Ok(())
     }

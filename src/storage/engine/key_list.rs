@@ -3,7 +3,10 @@
 use a3_types::{Key, Record, Slot, TokenSeed};
 
 use super::Batch;
-use crate::key_list::{self, Section, rebuild};
+use crate::key_list::chain::ListError;
+use crate::key_list::gaps::{self, Gap};
+use crate::key_list::rebuild::{self, Disposal};
+use crate::key_list::{self, Section};
 use crate::tables::row::LoadedRow;
 use crate::tables::slot_walk;
 
@@ -11,26 +14,40 @@ impl Batch<'_> {
     /// Updates the key's entry when `new` replaces `old`. Overwriting a value leaves it alone.
     pub(super) fn update_key_list(
         &self,
+        slot: Slot,
         key: &Key,
         old: Option<&LoadedRow>,
         new: Option<&Record>,
     ) -> rusqlite::Result<()> {
-        let conn = &self.engine.conn;
         let new = new.map(Section::of_record);
-        let old = match old.map(LoadedRow::record) {
-            None => None,
-            Some(Some(record)) => Some(Section::of_record(record)),
+        match old.map(|row| row.record().map(Section::of_record)) {
+            None => self.move_entry(slot, key.as_bytes(), &[], new),
+            Some(Some(section)) if Some(section) == new => Ok(()),
+            Some(Some(section)) => self.move_entry(slot, key.as_bytes(), &[section], new),
             // A damaged row does not tell where its entry is.
-            Some(None) => return key_list::set_entry(conn, key.as_bytes(), new),
-        };
-        if old == new {
-            return Ok(());
+            Some(None) => self.move_entry(slot, key.as_bytes(), &Section::BOTH, new),
         }
+    }
 
-        if let Some(section) = old {
-            section.remove(conn, key.as_bytes())?;
+    /// Removes the key from the sections in `from`, and adds it to `to`. A broken chain does not keep
+    /// a record from being written.
+    pub(super) fn move_entry(
+        &self,
+        slot: Slot,
+        key: &[u8],
+        from: &[Section],
+        to: Option<Section>,
+    ) -> rusqlite::Result<()> {
+        let conn = &self.engine.conn;
+        let try_move = || -> Result<(), ListError> {
+            from.iter().try_for_each(|section| section.remove(conn, key))?;
+            to.map_or(Ok(()), |section| section.insert(conn, key))
+        };
+
+        match self.metrics.unless_key_list_is_damaged(try_move())? {
+            Some(()) => Ok(()),
+            None => Gap::of_key(key).record(conn, slot),
         }
-        new.map_or(Ok(()), |section| section.insert(conn, key.as_bytes()))
     }
 
     /// Makes the entries of these keys agree with their rows, and returns for how many it could.
@@ -41,6 +58,13 @@ impl Batch<'_> {
         listed_slot: Option<Slot>,
     ) -> rusqlite::Result<u64> {
         let conn = &self.engine.conn;
+        // While a chain is broken, the gap may have grown since the slot was checked.
+        if let Some(slot) = listed_slot
+            && !self.metrics.is_key_list_damaged()
+        {
+            gaps::close(conn, slot)?;
+        }
+
         let mut mended = 0;
         for key in keys {
             let slot = key.token(seed).slot();
@@ -48,19 +72,22 @@ impl Batch<'_> {
 
             // If the row's key is damaged, the entry is all that keeps it in listings.
             if section.is_some() || slot_walk::is_absent(conn, seed, slot, key)? {
-                key_list::set_entry(conn, key.as_bytes(), section)?;
+                self.move_entry(slot, key.as_bytes(), &Section::BOTH, section)?;
                 mended += 1;
             }
-        }
-
-        if let Some(slot) = listed_slot {
-            key_list::mark_listed(conn, slot)?;
         }
         Ok(mended)
     }
 
-    pub(super) fn rebuild_key_list(&self, seed: TokenSeed) -> rusqlite::Result<()> {
-        // Another connection would not see what this batch has written.
-        rebuild::rebuild(&self.engine.conn, &self.engine.conn, seed).map(drop)
+    /// This batch must not have changed a record yet, because the rebuild would not see it.
+    pub(super) fn rebuild_key_list(
+        &self,
+        seed: TokenSeed,
+        disposal: Disposal,
+    ) -> rusqlite::Result<()> {
+        let conn = &self.engine.conn;
+        let reader = rebuild::open_reader(conn)?;
+        rebuild::clear(conn, disposal)?;
+        rebuild::fill(conn, &reader, seed)
     }
 }

@@ -82,20 +82,6 @@ pub struct Engine {
 }
 
 impl Engine {
-    /// Opens a database file that belongs to no cluster yet, or to an unknown one. The path
-    /// `:memory:` opens a private in-memory database.
-    ///
-    /// # Errors
-    /// Fails if the file is not a database, was written by a newer release, or is not writable.
-    pub fn open(
-        path: &Path,
-        node: NodeNum,
-        durability: SyncMode,
-        hint_bytes_max: u64,
-    ) -> Result<Self, OpenError> {
-        Self::open_with_seed(path, None, node, durability, hint_bytes_max)
-    }
-
     /// Opens a database file and migrates its schema, which takes the seed of the cluster's tokens.
     pub(crate) fn open_with_seed(
         path: &Path,
@@ -234,7 +220,9 @@ impl Engine {
 
         let mut outcomes = Vec::with_capacity(mutations.size_hint().0);
         for (index, mutation) in mutations.enumerate() {
-            if batch.touched_bytes.get() >= bytes_max {
+            let needs_commit = matches!(mutation, Mutation::RebuildKeyList(..))
+                && !batch.counter_changes.row_changes.is_empty();
+            if needs_commit || batch.touched_bytes.get() >= bytes_max {
                 break;
             }
             if damaged.contains(&index) {
@@ -451,7 +439,9 @@ impl<'e> Batch<'e> {
             Mutation::MendKeyList { seed, keys, listed_slot } => {
                 self.mend_key_list(*seed, keys, *listed_slot).map(Dropped)
             }
-            Mutation::RebuildKeyList(seed) => self.rebuild_key_list(*seed).map(done),
+            Mutation::RebuildKeyList(seed, disposal) => {
+                self.rebuild_key_list(*seed, *disposal).map(done)
+            }
             Mutation::ExpireDue { now, limit } => self.expire_due(*now, *limit),
         }
     }
@@ -569,7 +559,7 @@ impl<'e> Batch<'e> {
         self.record_disk_change(key, None, new);
         self.update_expiry(token, key, stored, new)?;
         self.update_tombstones(token, key, stored, new)?;
-        self.update_key_list(key, old, new)?;
+        self.update_key_list(token.slot(), key, old, new)?;
         self.counter_changes.row_changes.push(HashTreeChange::new(token, key, old, new));
         if self.engine.cache.invalidate(key) {
             self.cached_rows.push((key.clone(), new.cloned()));

@@ -11,6 +11,8 @@ use a3_types::{
     Vote,
 };
 
+use crate::key_list::rebuild::Disposal;
+
 /// One change to the database.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Mutation {
@@ -106,13 +108,13 @@ pub enum Mutation {
         slot: Slot,
         rows: Vec<(i64, Vec<u8>)>,
     },
-    /// Makes the list of keys agree with the rows of these keys, and marks a slot as fully listed.
+    /// Makes the list of keys agree with the rows of these keys, and closes a slot's gap.
     MendKeyList {
         seed: TokenSeed,
         keys: Vec<Key>,
         listed_slot: Option<Slot>,
     },
-    RebuildKeyList(TokenSeed),
+    RebuildKeyList(TokenSeed, Disposal),
 }
 
 impl Mutation {
@@ -198,7 +200,7 @@ impl Mutation {
             | Mutation::DropCovered { .. }
             | Mutation::DropRedundantRegisterValues
             | Mutation::MendKeyList { .. }
-            | Mutation::RebuildKeyList(_)
+            | Mutation::RebuildKeyList(..)
             | Mutation::Discard { .. } => false,
         }
     }

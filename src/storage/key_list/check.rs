@@ -1,15 +1,16 @@
 //! Compares the list of keys with the records, once per scrub.
 //!
-//! It first looks up the row of each entry, and then the entry of each row. Every step has its own
-//! snapshot, so its findings are only suspicions, which the writer checks again.
+//! It first follows the chains and looks up the row of each entry. Then it looks for the keys of
+//! the slots that have a gap. Every step has its own snapshot, so its findings are only suspicions,
+//! which the writer checks again.
 
 use a3_types::{Direction, Key, KeyRange, Slot, TokenSeed};
 use bytes::Bytes;
 use rusqlite::Connection;
 
-use super::cursor::{ListError, read_keys};
+use super::chain::ListError;
 use super::slot_keys::SlotKeys;
-use super::{Section, section_of_stored_row, unlisted_slots};
+use super::{Section, gaps, section_of_stored_row};
 
 /// How many entries a step reads, and how many keys it suspects at most.
 const STEP_KEYS_MAX: usize = 2048;
@@ -18,6 +19,7 @@ const STEP_KEYS_MAX: usize = 2048;
 pub(crate) enum CheckStep {
     /// Checks the next entries of a section, from this position.
     Entries(Section, Bytes),
+    /// Checks the first slot with a gap, from this one on.
     Rows(Slot),
 }
 
@@ -25,7 +27,7 @@ pub(crate) enum CheckStep {
 pub(crate) struct Findings {
     /// The keys whose entries and rows disagree.
     pub(crate) suspects: Vec<Key>,
-    /// An unlisted slot that is complete once the suspects have their entries.
+    /// A slot whose gap is closed once the suspects have their entries.
     pub(crate) listed_slot: Option<Slot>,
     pub(crate) next_step: Option<CheckStep>,
 }
@@ -36,7 +38,7 @@ impl CheckStep {
     pub(crate) fn run(self, conn: &Connection, seed: TokenSeed) -> Result<Findings, ListError> {
         match self {
             Self::Entries(section, from) => check_entries(conn, seed, section, from),
-            Self::Rows(slot) => Ok(check_rows(conn, seed, slot)?),
+            Self::Rows(slot) => check_rows(conn, seed, slot),
         }
     }
 }
@@ -48,7 +50,7 @@ fn check_entries(
     from: Bytes,
 ) -> Result<Findings, ListError> {
     let range = KeyRange { from, ..KeyRange::default() };
-    let keys = read_keys(conn, section, &range, STEP_KEYS_MAX, Bytes::copy_from_slice)?;
+    let keys = section.read_keys(conn, &range, STEP_KEYS_MAX, Bytes::copy_from_slice)?;
     let next_step = match (keys.get(STEP_KEYS_MAX - 1), section) {
         (Some(last), _) => CheckStep::Entries(section, Direction::Forward.past_key(last)),
         (None, Section::Live) => CheckStep::Entries(Section::Deleted, Bytes::new()),
@@ -64,25 +66,28 @@ fn check_entries(
     Ok(Findings { suspects, listed_slot: None, next_step: Some(next_step) })
 }
 
-fn check_rows(conn: &Connection, seed: TokenSeed, slot: Slot) -> rusqlite::Result<Findings> {
-    let mut select = SlotKeys::prepare(conn)?;
-    let mut keys = SlotKeys::new(conn, &mut select, seed, slot);
+fn check_rows(conn: &Connection, seed: TokenSeed, first: Slot) -> Result<Findings, ListError> {
+    let unlisted = gaps::slots_within(conn, &KeyRange::default(), None)?;
+    let Some(slot) = unlisted.iter().find(|slot| *slot >= first) else {
+        return Ok(Findings::default());
+    };
 
+    let mut select = SlotKeys::prepare(conn)?;
+    let mut keys = SlotKeys::new(conn, &mut select, seed, slot)?;
     let mut suspects = Vec::new();
-    while let Some((key, section)) = keys.next_key() {
+    while suspects.len() < STEP_KEYS_MAX
+        && let Some((key, section)) = keys.next_key()?
+    {
         if !section.contains(conn, &key)? {
             suspects.extend(Key::new(key));
         }
-        if suspects.len() == STEP_KEYS_MAX {
-            let next_step = Some(CheckStep::Rows(slot));
-            return Ok(Findings { suspects, listed_slot: None, next_step });
-        }
     }
 
-    let was_unlisted = unlisted_slots(conn)?.contains(slot);
+    // What a full step has left over waits for the next scrub.
+    let is_complete = keys.gap.is_none() && suspects.len() < STEP_KEYS_MAX;
     Ok(Findings {
         suspects,
-        listed_slot: (was_unlisted && keys.is_complete).then_some(slot),
+        listed_slot: is_complete.then_some(slot),
         next_step: slot.0.checked_add(1).map(|next| CheckStep::Rows(Slot(next))),
     })
 }

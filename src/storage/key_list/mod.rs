@@ -4,25 +4,22 @@
 //! list is not an SQL index, because SQLite would lose track of a row whose key is damaged.
 //!
 //! Invariants:
-//! - Every record has an entry, which changes in the same transaction. The exception is a slot in
-//!   `unlisted_slots`, which scans report as doubtful.
+//! - Every record has an entry, which changes in the same transaction. The exceptions are recorded
+//!   as `gaps`, whose slots a scan reports as doubtful.
 //! - The record decides what a scan returns. An entry only says that there should be one, so a
 //!   record that cannot be found is reported as damaged.
-//! - An entry is verified whenever it is read (`cursor`). A damaged one cannot be attributed to a
-//!   slot, and may mislead searches for other entries, so the whole list is rebuilt (`rebuild`).
-//!
-//! Caveat: an entry that vanishes leaves no trace, as when a user deletes it or its page is damaged.
-//! Other replicas cover for it until the page check at startup or the next scrub (`check`) notices.
+//! - No entry is damaged or lost without a read noticing it (`chain`). Nobody can tell which slot it
+//!   belonged to, so the whole list is then rebuilt (`rebuild`).
 
+pub(crate) mod chain;
 pub(crate) mod check;
-pub(crate) mod cursor;
+pub(crate) mod gaps;
 pub(crate) mod rebuild;
 pub(crate) mod slot_keys;
 
-use a3_types::{Key, Record, Slot, SlotSet};
+use a3_types::{Key, Record, Slot};
 use bytes::Bytes;
 use rusqlite::{Connection, Row, params};
-use xxhash_rust::xxh3::xxh3_64;
 
 use crate::tables::row;
 
@@ -59,31 +56,6 @@ impl Section {
         };
         Ok(if row::is_tombstone(row)? && is_intact() { Self::Deleted } else { Self::Live })
     }
-
-    pub(crate) fn insert(self, conn: &Connection, key: &[u8]) -> rusqlite::Result<()> {
-        let sql = section_sql!(self, "INSERT OR IGNORE INTO", "VALUES (?1, ?2)");
-        conn.prepare_cached(sql)?.execute(params![key, checksum(key)]).map(drop)
-    }
-
-    pub(crate) fn remove(self, conn: &Connection, key: &[u8]) -> rusqlite::Result<()> {
-        let sql = section_sql!(self, "DELETE FROM", "WHERE key = ?1");
-        conn.prepare_cached(sql)?.execute([key]).map(drop)
-    }
-
-    fn contains(self, conn: &Connection, key: &[u8]) -> rusqlite::Result<bool> {
-        conn.prepare_cached(section_sql!(self, "SELECT 1 FROM", "WHERE key = ?1"))?.exists([key])
-    }
-}
-
-/// Lists the key in this section only, or in none, wherever it has been listed before.
-pub(crate) fn set_entry(
-    conn: &Connection,
-    key: &[u8],
-    wanted: Option<Section>,
-) -> rusqlite::Result<()> {
-    Section::BOTH.into_iter().try_for_each(|section| {
-        if Some(section) == wanted { section.insert(conn, key) } else { section.remove(conn, key) }
-    })
 }
 
 /// Returns the section for the key's row, or `None` if no row is found.
@@ -95,23 +67,4 @@ pub(crate) fn section_of_stored_row(
     let mut select = conn.prepare_cached(row::SELECT_METADATA)?;
     let mut rows = select.query(params![slot.0, key.as_bytes()])?;
     rows.next()?.map(|row| Section::of_row(row, key.as_bytes())).transpose()
-}
-
-pub(crate) fn unlisted_slots(conn: &Connection) -> rusqlite::Result<SlotSet> {
-    let mut select = conn.prepare_cached("SELECT slot FROM unlisted_slots")?;
-    select.query_map([], |row| row.get(0).map(Slot))?.collect()
-}
-
-pub(crate) fn mark_unlisted(conn: &Connection, slots: SlotSet) -> rusqlite::Result<()> {
-    let mut put = conn.prepare("REPLACE INTO unlisted_slots VALUES (?1)")?;
-    slots.iter().try_for_each(|slot| put.execute([slot.0]).map(drop))
-}
-
-pub(crate) fn mark_listed(conn: &Connection, slot: Slot) -> rusqlite::Result<()> {
-    conn.prepare_cached("DELETE FROM unlisted_slots WHERE slot = ?1")?.execute([slot.0]).map(drop)
-}
-
-/// SQLite stores a signed 32-bit number in four bytes.
-fn checksum(key: &[u8]) -> i64 {
-    (xxh3_64(key) as i32).into()
 }

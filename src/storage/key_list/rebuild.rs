@@ -8,11 +8,15 @@ use std::collections::BinaryHeap;
 use std::path::Path;
 
 use a3_types::units::human_bytes;
-use a3_types::{Slot, SlotSet, TokenSeed};
+use a3_types::{Slot, TokenSeed};
 use rusqlite::Connection;
 
+use super::chain::ChainBuilder;
+use super::gaps::Gap;
 use super::slot_keys::SlotKeys;
-use super::{Section, mark_unlisted, section_sql};
+use super::{Section, section_sql};
+use crate::database::connection::{self, Role};
+use crate::database::schema::KEY_LIST_MIGRATION;
 use crate::disk_space::filesystem_space;
 
 /// Estimates the size of a slot's entries. An entry has 13 bytes beside its key, and pages are not
@@ -32,9 +36,12 @@ pub struct LackOfSpace {
 
 /// Checks that the disk has room for the list twice: in the write-ahead log, and in the database.
 pub(crate) fn check_space(conn: &Connection) -> Result<(), LackOfSpace> {
-    let space = conn.path().and_then(|path| filesystem_space(Path::new(path)).ok());
+    let path = Path::new(conn.path().unwrap_or_default());
     // Some FUSE file systems report no sizes.
-    let Some((1.., free_bytes)) = space else { return Ok(()) };
+    let Ok((1.., free_bytes)) = filesystem_space(path) else { return Ok(()) };
+    // An interrupted attempt has left its pages in the log, where they will be overwritten.
+    let free_bytes =
+        free_bytes + path.with_extension("db-wal").metadata().map_or(0, |log| log.len());
 
     // A slot that cannot be read will not be listed either.
     let slot_bytes = |slot: Slot| conn.query_row(SELECT_ENTRY_BYTES, [slot.0], |row| row.get(0));
@@ -43,39 +50,81 @@ pub(crate) fn check_space(conn: &Connection) -> Result<(), LackOfSpace> {
     if needed_bytes > free_bytes { Err(LackOfSpace { needed_bytes, free_bytes }) } else { Ok(()) }
 }
 
-/// Replaces the list, within the open transaction of `writer`. Returns the slots that it may lack
-/// keys of.
-///
-/// The records are read through `reader`. If that is another connection, a damaged page among them
-/// does not keep SQLite from committing the transaction.
-pub(crate) fn rebuild(
+/// How a rebuild gets rid of the old list.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Disposal {
+    /// Frees its pages. SQLite cannot do that if one of them is malformed.
+    Drop,
+    /// Only forgets where its pages are. They stay unused until the file is rewritten.
+    Abandon,
+}
+
+/// Returns the ways to get rid of a damaged list, in the order in which to try them. This reads the
+/// whole database.
+pub(crate) fn safe_disposals(conn: &Connection) -> &'static [Disposal] {
+    // If a damaged pointer leads from the list to a page of the records, dropping the list would
+    // free that page too. The first row of the result has the findings about pages.
+    match conn.query_row("PRAGMA quick_check(10000)", [], |row| row.get::<_, String>(0)) {
+        Ok(found) if !found.contains("2nd reference to page") => {
+            &[Disposal::Drop, Disposal::Abandon]
+        }
+        _ => &[Disposal::Abandon],
+    }
+}
+
+/// Replaces the list with an empty one.
+pub(crate) fn clear(conn: &Connection, disposal: Disposal) -> rusqlite::Result<()> {
+    conn.execute_batch(match disposal {
+        Disposal::Drop => {
+            "DROP TABLE live_keys; DROP TABLE deleted_keys; DROP TABLE unlisted_slots"
+        }
+        Disposal::Abandon => {
+            "PRAGMA writable_schema = ON; DELETE FROM sqlite_schema \
+             WHERE tbl_name IN ('live_keys', 'deleted_keys', 'unlisted_slots'); \
+             PRAGMA writable_schema = RESET"
+        }
+    })?;
+    conn.execute_batch(KEY_LIST_MIGRATION)
+}
+
+/// Opens the connection through which [`fill`] reads the committed records. A damaged page among
+/// them would keep SQLite from committing a transaction of the same connection.
+pub(crate) fn open_reader(writer: &Connection) -> rusqlite::Result<Connection> {
+    connection::open(Path::new(writer.path().unwrap_or_default()), Role::UnmappedReader)
+}
+
+/// Fills the empty list, within the open transaction of `writer`.
+pub(crate) fn fill(
     writer: &Connection,
     reader: &Connection,
     seed: TokenSeed,
-) -> rusqlite::Result<SlotSet> {
-    writer.execute_batch(
-        "DELETE FROM live_keys; DELETE FROM deleted_keys; DELETE FROM unlisted_slots",
-    )?;
-
+) -> rusqlite::Result<()> {
     let statements = Slot::all().map(|_| SlotKeys::prepare(reader));
     let mut statements = statements.collect::<rusqlite::Result<Vec<_>>>()?;
-    let slots = Slot::all().zip(&mut statements);
-    let mut slots: Vec<_> =
-        slots.map(|(slot, select)| SlotKeys::new(reader, select, seed, slot)).collect();
-
-    let head = |keys: &mut SlotKeys<'_>, index| {
-        keys.next_key().map(|(key, section)| Reverse((key, section, index)))
-    };
-    let mut heads: BinaryHeap<_> =
-        slots.iter_mut().enumerate().filter_map(|(index, keys)| head(keys, index)).collect();
-    while let Some(Reverse((key, section, index))) = heads.pop() {
-        section.insert(writer, &key)?;
-        heads.extend(head(&mut slots[index], index));
+    let mut slots = Vec::new();
+    let mut heads = BinaryHeap::new();
+    for (slot, select) in Slot::all().zip(&mut statements) {
+        let mut keys = SlotKeys::new(reader, select, seed, slot)?;
+        heads.extend(keys.next_key()?.map(|entry| Reverse((entry, slot))));
+        slots.push(keys);
     }
 
-    let unlisted = Slot::all().filter(|slot| !slots[slot.index()].is_complete).collect();
-    mark_unlisted(writer, unlisted)?;
-    Ok(unlisted)
+    let mut chains = Section::BOTH.map(ChainBuilder::new);
+    while let Some(Reverse(((key, section), slot))) = heads.pop() {
+        if !chains[section as usize].push(writer, &key)? {
+            Gap::default().record(writer, slot)?;
+        }
+        heads.extend(slots[slot.index()].next_key()?.map(|entry| Reverse((entry, slot))));
+    }
+    chains.into_iter().try_for_each(|chain| chain.finish(writer))?;
+
+    for (slot, keys) in Slot::all().zip(slots) {
+        if let Some(gap) = keys.gap {
+            tracing::warn!(%slot, "a record is damaged, so the list of keys may lack its key");
+            gap.record(writer, slot)?;
+        }
+    }
+    Ok(())
 }
 
 /// Whether the list's pages pass SQLite's check.
@@ -84,12 +133,4 @@ pub(crate) fn has_intact_pages(conn: &Connection) -> bool {
         let check = section_sql!(section, "PRAGMA integrity_check(", ")");
         conn.query_row(check, [], |row| row.get::<_, String>(0)).is_ok_and(|found| found == "ok")
     })
-}
-
-/// Whether clearing the list is harmless. If a damaged pointer led from the list to a page of the
-/// records, SQLite would free that page too. This reads the whole database.
-pub(crate) fn may_clear(conn: &Connection) -> bool {
-    // The first row of the result has the findings about pages.
-    let found = conn.query_row("PRAGMA quick_check(10000)", [], |row| row.get::<_, String>(0));
-    found.is_ok_and(|found| !found.contains("2nd reference to page"))
 }

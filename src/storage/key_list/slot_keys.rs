@@ -1,9 +1,12 @@
 //! Reads the keys of one slot from `records`, and notices if damage may have hidden one.
 
+use a3_types::limits::KEY_BYTES_MAX;
 use a3_types::{Slot, TokenSeed};
 use rusqlite::{Connection, Row, Rows, Statement};
 
 use super::Section;
+use super::gaps::Gap;
+use crate::database::batch_error::indicates_damage;
 use crate::tables::{row, slot_walk};
 
 pub(super) struct SlotKeys<'a> {
@@ -11,8 +14,9 @@ pub(super) struct SlotKeys<'a> {
     slot: Slot,
     /// `None` once the slot has ended.
     rows: Option<Rows<'a>>,
-    /// Whether every row so far has had a key that can be trusted.
-    pub(super) is_complete: bool,
+    last_key: Vec<u8>,
+    /// The keys between the trusted rows on both sides of the damage, if there has been any.
+    pub(super) gap: Option<Gap>,
 }
 
 impl<'a> SlotKeys<'a> {
@@ -26,38 +30,62 @@ impl<'a> SlotKeys<'a> {
         select: &'a mut Statement<'_>,
         seed: TokenSeed,
         slot: Slot,
-    ) -> Self {
-        let rows = select.query([slot.0]).ok();
+    ) -> rusqlite::Result<Self> {
+        let rows = Some(select.query([slot.0])?);
+        let mut keys = Self { seed, slot, rows, last_key: Vec::new(), gap: None };
+
         // A row whose slot column is too low hides itself, and may hide the rows before it.
-        let is_complete = rows.is_some() && is_previous_row_in_place(conn, seed, slot) == Ok(true);
-        Self { seed, slot, rows, is_complete }
+        if unless_damaged(is_previous_row_in_place(conn, seed, slot))? != Some(true) {
+            keys.open_gap();
+        }
+        Ok(keys)
     }
 
     /// Returns the next key whose row is in the slot that the key hashes to. A page that cannot be
     /// read ends the slot.
-    pub(super) fn next_key(&mut self) -> Option<(Vec<u8>, Section)> {
-        let next = self.try_next_key();
-        self.is_complete &= next.is_ok();
-
-        let next = next.ok().flatten();
+    pub(super) fn next_key(&mut self) -> rusqlite::Result<Option<(Vec<u8>, Section)>> {
+        let next = unless_damaged(self.try_next_key())?;
         if next.is_none() {
-            self.rows = None;
+            self.open_gap();
         }
-        next
+        let Some((key, section)) = next.flatten() else {
+            self.rows = None;
+            return Ok(None);
+        };
+
+        if let Some(gap) = &mut self.gap {
+            gap.last_key.get_or_insert_with(|| key.clone());
+        }
+        self.last_key.clone_from(&key);
+        Ok(Some((key, section)))
+    }
+
+    /// Takes note that a key may be missing between the last one and the next.
+    fn open_gap(&mut self) {
+        let first_key = self.gap.take().map_or_else(|| self.last_key.clone(), |gap| gap.first_key);
+        self.gap = Some(Gap { first_key, last_key: None });
     }
 
     fn try_next_key(&mut self) -> rusqlite::Result<Option<(Vec<u8>, Section)>> {
-        let Some(rows) = &mut self.rows else { return Ok(None) };
-        while let Some(row) = rows.next()? {
+        while let Some(rows) = &mut self.rows
+            && let Some(row) = rows.next()?
+        {
             match placed_key(row, self.seed) {
                 Some((slot, key)) if slot == self.slot => {
                     return Ok(Some((key.to_vec(), Section::of_row(row, key)?)));
                 }
                 Some((slot, _)) if slot > self.slot => break,
-                _ => self.is_complete = false,
+                _ => self.open_gap(),
             }
         }
         Ok(None)
+    }
+}
+
+fn unless_damaged<T>(read: rusqlite::Result<T>) -> rusqlite::Result<Option<T>> {
+    match read {
+        Err(error) if indicates_damage(&error) => Ok(None),
+        read => read.map(Some),
     }
 }
 
@@ -65,7 +93,7 @@ impl<'a> SlotKeys<'a> {
 fn placed_key<'a>(row: &'a Row<'_>, seed: TokenSeed) -> Option<(Slot, &'a [u8])> {
     let (stored_slot, key) = slot_walk::slot_and_key(row).ok()?;
     let slot = seed.token(key).slot();
-    let is_valid = (1..=a3_types::limits::KEY_BYTES_MAX).contains(&key.len());
+    let is_valid = (1..=KEY_BYTES_MAX).contains(&key.len());
     (is_valid && i64::from(slot.0) == stored_slot).then_some((slot, key))
 }
 

@@ -23,6 +23,7 @@ use rustix::io::Errno;
 use crate::database::batch_error::{indicates_damage, indicates_damage_or_bad_schema};
 use crate::database::connection::{MMAP_BYTES, PAGE_BYTES};
 use crate::database::schema;
+use crate::key_list::rebuild::has_intact_pages;
 use crate::status::StoreStatus;
 use crate::tables::floors::FloorTable;
 use crate::tables::{singletons, tokens};
@@ -190,6 +191,8 @@ pub(crate) fn run(conn: &Connection, status: &StoreStatus) {
         Ok(None) => {
             tracing::info!(took = ?started_at.elapsed(), "checked all pages of the database")
         }
+        // The scrub reads all records, and so finds any damage that this has not got to.
+        Ok(Some(_)) if !has_intact_pages(conn) => status.metrics.report_damaged_key_list(),
         Ok(Some(damage)) => status.stop_for_damage(&damage),
         Err(error) if indicates_damage(&error) => status.stop_for_damage(&error.to_string()),
         Err(error) if error.sqlite_error_code() == Some(ErrorCode::OperationInterrupted) => {}

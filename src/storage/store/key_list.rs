@@ -34,18 +34,21 @@ impl SqliteStore {
 
     pub(super) fn rebuild_key_list(&self, seed: TokenSeed) -> StoreFuture<bool> {
         let checks = Arc::clone(&self.read_pool).read_slow(|conn, _| {
-            if !rebuild::may_clear(conn) {
-                return Err(StoreError::Damaged("two tables claim the same page".into()));
-            }
-            rebuild::check_space(conn).map_err(|_| StoreError::DiskFull)
+            rebuild::check_space(conn).map_err(|_| StoreError::DiskFull)?;
+            Ok(rebuild::safe_disposals(conn))
         });
 
         let (writes, status) = (Arc::clone(&self.write_queue), Arc::clone(&self.status));
         async move {
-            checks.await?;
-            submit_mutation(&writes, Mutation::RebuildKeyList(seed)).await?;
-            status.metrics.on_key_list_rebuilt();
-            Ok(true)
+            let mut result = Ok(false);
+            for &disposal in checks.await? {
+                let rebuild = Mutation::RebuildKeyList(seed, disposal);
+                result = submit_mutation(&writes, rebuild).await.map(|_| true);
+                if !matches!(result, Err(StoreError::Damaged(_))) {
+                    break;
+                }
+            }
+            result.inspect(|_| status.metrics.on_key_list_rebuilt())
         }
         .boxed()
     }
@@ -60,7 +63,7 @@ async fn run_step(
 ) -> Result<(u64, Option<CheckStep>), StoreError> {
     let findings = pool.read(move |conn, metrics| {
         let findings = in_snapshot(conn, || step.run(conn, seed));
-        // After a damaged entry there is no next step, because the list will be rebuilt.
+        // After a broken link there is no next step, because the list will be rebuilt.
         let findings = metrics.unless_key_list_is_damaged(findings);
         findings.map(Option::unwrap_or_default).map_err(|error| read_error(metrics, error))
     });

@@ -1,10 +1,11 @@
 //! Lets tests and simulations use the engine without threads. Reads and recounts run the production
 //! code, but on the engine's write connection.
 
+use std::path::Path;
 use std::time::Duration;
 
 use a3_ports::{LeafContents, ReadPart, RecordPage, ReplicaReply, StoreError, ValuePool};
-use a3_types::{HashSum, Hlc, Key, Leaf, Slot, TokenSeed};
+use a3_types::{HashSum, Hlc, Key, Leaf, NodeNum, Slot, TokenSeed};
 
 use crate::engine::Engine;
 use crate::index::recount;
@@ -13,6 +14,7 @@ use crate::query::chunks::ChunkedScan;
 use crate::query::leaf_contents::{self, LeafScan};
 use crate::query::repair_loader::RepairLoader;
 use crate::reader::{self, ReadSource};
+use crate::{OpenError, SyncMode};
 
 /// Returns a loader that never lacks memory.
 pub(super) fn unlimited_loader() -> RepairLoader {
@@ -20,6 +22,20 @@ pub(super) fn unlimited_loader() -> RepairLoader {
 }
 
 impl Engine {
+    /// Opens a database file that belongs to no cluster yet, or to an unknown one. The path
+    /// `:memory:` opens a private in-memory database.
+    ///
+    /// # Errors
+    /// Fails if the file is not a database, was written by a newer release, or is not writable.
+    pub fn open(
+        path: &Path,
+        node: NodeNum,
+        durability: SyncMode,
+        hint_bytes_max: u64,
+    ) -> Result<Self, OpenError> {
+        Self::open_with_seed(path, None, node, durability, hint_bytes_max)
+    }
+
     pub fn read(
         &self,
         now: Hlc,

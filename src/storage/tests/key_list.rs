@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::os::unix::fs::FileExt as _;
 
 use a3_ports::HashTreeStore;
-use a3_types::{Direction, KeyRange, ScanRequest, Slot, SlotSet};
+use a3_types::{Direction, KeyRange, ScanRequest, SlotSet};
 use futures_util::{FutureExt, TryStreamExt};
 use rusqlite::Connection;
 
@@ -129,56 +129,93 @@ fn flipped_bit_in_a_row_or_an_entry_hides_no_key_from_a_single_node() {
 }
 
 #[test]
-fn damaged_entry_makes_every_slot_doubtful_until_the_list_is_rebuilt() {
-    let dir = filled_directory();
-    execute(dir.path(), "UPDATE live_keys SET checksum = 1 WHERE key = CAST('key-0301' AS BLOB)");
-    let store = open(dir.path());
-    assert_eq!(wait_for(store.rebuild_key_list_if_damaged()), Ok(false));
+fn changed_or_deleted_entry_makes_every_slot_doubtful_until_the_list_is_rebuilt() {
+    let origin = filled_directory();
+    for damage in [
+        "UPDATE live_keys SET link = 1 WHERE key = CAST('key-0301' AS BLOB)",
+        "DELETE FROM live_keys WHERE key = CAST('key-0301' AS BLOB)",
+        "DELETE FROM live_keys WHERE key = CAST('key-0599' AS BLOB)",
+        "DELETE FROM deleted_keys",
+    ] {
+        let dir = copy_of(origin.path());
+        execute(dir.path(), damage);
+        let store = open(dir.path());
+        assert_eq!(wait_for(store.rebuild_key_list_if_damaged()), Ok(false));
 
-    assert_eq!(scan(&store, KeyRange::default()).unwrap().1, SlotSet::ALL);
+        assert_no_key_is_hidden(&store, damage);
+        assert_eq!(scan(&store, KeyRange::default()).unwrap().1, SlotSet::ALL);
 
-    assert_eq!(wait_for(store.rebuild_key_list_if_damaged()), Ok(true));
-    assert_complete(&store);
-    assert_eq!(wait_for(store.rebuild_key_list_if_damaged()), Ok(false));
+        assert_eq!(wait_for(store.rebuild_key_list_if_damaged()), Ok(true));
+        assert_complete(&store);
+        assert_eq!(wait_for(store.rebuild_key_list_if_damaged()), Ok(false));
+    }
+}
+
+/// The damaged entry misleads the searches of later writes, or passes for another key's entry.
+#[test]
+fn writes_after_a_flipped_bit_hide_no_key() {
+    let origin = filled_directory();
+    execute(origin.path(), "VACUUM");
+    let bytes = std::fs::read(origin.path().join("a3.db")).unwrap();
+    let root = (root_page(origin.path(), "live_keys") as usize - 1) * 4096;
+    let at = root + bytes[root..].windows(4).position(|window| window == b"key-").unwrap();
+
+    for bit in (at + 4) * 8..(at + 8) * 8 {
+        let dir = copy_of(origin.path());
+        let store = open(dir.path());
+        flip(dir.path(), bit);
+
+        let delete =
+            |key: Key| ReplicaRequest::Write { record: record(&key, 2, Content::Tombstone), key };
+        let added = (0..KEYS).step_by(41).map(|n| write(&format!("{}x", name(n)), 1, "value"));
+        let deleted = (1..KEYS).step_by(3).map(|n| delete(key(&name(n))));
+        call_all(&*store, added.chain(deleted).collect());
+
+        assert_no_key_is_hidden(&store, &format!("bit {bit}"));
+        mend(&store).unwrap();
+        let (keys, doubtful) = scan(&store, KeyRange::default()).unwrap();
+        assert_eq!((keys.len(), doubtful), (KEYS + KEYS.div_ceil(41), SlotSet::NONE));
+    }
 }
 
 #[test]
-fn startup_notices_a_flipped_bit_in_the_header_of_a_page_of_the_list() {
+fn list_with_a_damaged_page_header_is_rebuilt_at_startup_or_while_serving() {
     let origin = filled_directory();
     execute(origin.path(), "VACUUM");
     let leaf = first_leaf_of_list(origin.path());
 
     // The page's type, its first free block and its number of cells.
     for bit in (leaf * 8..(leaf + 5) * 8).step_by(3) {
-        let dir = copy_of(origin.path());
-        flip(dir.path(), bit);
-        assert_no_key_is_hidden(&open(dir.path()), &format!("bit {bit}"));
-    }
+        let stopped = copy_of(origin.path());
+        flip(stopped.path(), bit);
+        assert_complete(&open(stopped.path()));
 
-    let dir = copy_of(origin.path());
-    let file = std::fs::File::options().write(true).open(dir.path().join("a3.db")).unwrap();
-    file.write_all_at(&[0, 1], leaf as u64 + 3).unwrap();
-    assert_complete(&open(dir.path()));
+        let running = copy_of(origin.path());
+        let store = open(running.path());
+        flip(running.path(), bit);
+        assert_no_key_is_hidden(&store, &format!("bit {bit}"));
+        mend(&store).unwrap();
+        assert_complete(&store);
+    }
+}
+
+fn root_page(dir: &Path, table: &str) -> u32 {
+    let sql = "SELECT rootpage FROM sqlite_schema WHERE name = ?1";
+    Connection::open(dir.join("a3.db")).unwrap().query_row(sql, [table], |row| row.get(0)).unwrap()
 }
 
 #[test]
-fn list_that_points_to_a_page_of_the_records_is_not_cleared() {
+fn list_that_points_to_a_page_of_the_records_does_not_free_it() {
     let dir = filled_directory();
     execute(dir.path(), "VACUUM");
-    let root = |table: &str| -> u32 {
-        let sql = "SELECT rootpage FROM sqlite_schema WHERE name = ?1";
-        let conn = Connection::open(dir.path().join("a3.db")).unwrap();
-        conn.query_row(sql, [table], |row| row.get(0)).unwrap()
-    };
-    let right_pointer = u64::from(root("live_keys") - 1) * 4096 + 8;
-    let foreign_page = root("records").to_be_bytes();
+    let right_pointer = u64::from(root_page(dir.path(), "live_keys") - 1) * 4096 + 8;
+    let foreign_page = root_page(dir.path(), "records").to_be_bytes();
     let file = std::fs::File::options().write(true).open(dir.path().join("a3.db")).unwrap();
     file.write_all_at(&foreign_page, right_pointer).unwrap();
 
     let store = open(dir.path());
-    assert!(mend(&store).is_err());
 
-    assert_no_key_is_hidden(&store, "the pointer");
+    assert_complete(&store);
     for number in (1..KEYS).step_by(10) {
         assert_eq!(value_of(call(&*store, read(&name(number)))).unwrap(), "value");
     }
@@ -191,13 +228,12 @@ fn check_mends_what_a_user_has_deleted() {
     call(&*store, write("orphan", 1, "value"));
     assert_eq!(mend(&store), Ok(0));
 
-    execute(
-        dir.path(),
-        "DELETE FROM live_keys WHERE key < CAST('key-0100' AS BLOB); DELETE FROM deleted_keys; \
-         DELETE FROM records WHERE key = CAST('orphan' AS BLOB)",
-    );
+    execute(dir.path(), "DELETE FROM records WHERE key = CAST('orphan' AS BLOB)");
+    assert_eq!(mend(&store), Ok(1));
+    assert_complete(&store);
 
-    assert_eq!(mend(&store), Ok(90 + 60 + 1));
+    execute(dir.path(), "DELETE FROM live_keys WHERE key = CAST('key-0101' AS BLOB)");
+    mend(&store).unwrap();
     assert_complete(&store);
 }
 
@@ -235,21 +271,22 @@ fn row_that_was_damaged_before_the_migration_is_not_hidden() {
 }
 
 #[test]
-fn unlisted_slot_is_trusted_again_once_its_stray_row_is_gone() {
+fn gap_covers_the_place_of_a_stray_row_until_that_row_is_gone() {
     let dir = filled_directory();
     let slot = key(&name(301)).token(seed()).slot();
-    assert_ne!(key("stray").token(seed()).slot(), slot);
+    assert_ne!(key("key-0301?").token(seed()).slot(), slot);
     let rename =
-        "UPDATE records SET key = CAST('stray' AS BLOB) WHERE key = CAST('key-0301' AS BLOB)";
+        "UPDATE records SET key = CAST('key-0301?' AS BLOB) WHERE key = CAST('key-0301' AS BLOB)";
     execute(dir.path(), &format!("{DOWNGRADE}; {rename}"));
     let store = open(dir.path());
 
     mend(&store).unwrap();
-    let (_, doubtful) = scan(&store, KeyRange::default()).unwrap();
-    assert!(doubtful.contains(slot) && doubtful.count() < Slot::COUNT / 8);
+    let doubtful = |prefix: &'static str| scan(&store, KeyRange::default().within(&prefix.into()));
+    assert!(doubtful("key-0301").unwrap().1.contains(slot));
+    assert!(["a", "z"].into_iter().any(|prefix| !doubtful(prefix).unwrap().1.contains(slot)));
 
     call(&*store, write(&name(301), 1, "value"));
-    wait_for(store.delete_damaged(slot, vec![(slot.0.into(), b"stray".to_vec())])).unwrap();
+    wait_for(store.delete_damaged(slot, vec![(slot.0.into(), b"key-0301?".to_vec())])).unwrap();
     mend(&store).unwrap();
     assert_complete(&store);
 }

@@ -292,7 +292,8 @@ fn check_tables(map: &MapRows, engine: &Engine) {
     assert_eq!(rows("registers") as usize, map.registers.len());
 
     for (table, is_deleted) in [("live_keys", false), ("deleted_keys", true)] {
-        let mut select = engine.conn.prepare(&format!("SELECT key FROM {table}")).unwrap();
+        let mut select =
+            engine.conn.prepare(&format!("SELECT key FROM {table} WHERE key > x''")).unwrap();
         let listed = select.query_map([], |row| row.get::<_, Vec<u8>>(0)).unwrap();
         let records = map.records.iter().filter(|(_, record)| record.is_tombstone() == is_deleted);
         let stored: Vec<_> = records.map(|(key, _)| key.as_bytes()).collect();

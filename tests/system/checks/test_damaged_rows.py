@@ -116,7 +116,7 @@ def test_inserted_row() -> None:
 
 
 def test_key_list() -> None:
-    """A single node never lists fewer keys because of a damaged entry, and its scrub adds deleted entries."""
+    """A single node never lists fewer keys because of a changed or deleted entry, and soon rebuilds its list."""
     with Cluster(1, rf=1) as cluster:
         [node] = cluster.nodes
         check(all(node.put(key, VALUE).ok for key in KEYS), "the keys are stored")
@@ -125,14 +125,10 @@ def test_key_list() -> None:
             answer = node.ask("GET", "/kv?limit=1000")
             return [item["key"] for item in answer.json()["items"]] if answer.ok else None
 
-        damage(node, "UPDATE live_keys SET key = CAST('key-8x' AS BLOB)", "key-8")
-        check(listed() in (None, sorted(KEYS)), "a listing fails or is complete")
-        wait_until("the list is rebuilt", lambda: listed() == sorted(KEYS), 30)
-
-        sql(node, "DELETE FROM live_keys")
-        cluster.restart(node)
-        node.wait_scrubbed()
-        check(listed() == sorted(KEYS), "the scrub has listed the keys again")
+        for statement in ("UPDATE live_keys SET key = CAST('key-8x' AS BLOB)", "DELETE FROM live_keys"):
+            damage(node, statement, "key-8")
+            check(listed() in (None, sorted(KEYS)), "a listing fails or is complete")
+            wait_until("the list is rebuilt", lambda: listed() == sorted(KEYS), 30)
 
 
 def test_where() -> None:

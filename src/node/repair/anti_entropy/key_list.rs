@@ -30,7 +30,7 @@ impl AntiEntropy {
         }
     }
 
-    /// Rebuilds the list if a read has met a damaged entry. Returns false if that has failed.
+    /// Rebuilds the list if it has turned out to be damaged. Returns false if that has failed.
     pub(super) async fn rebuild_damaged_key_list(&self) -> bool {
         match self.parts.store.rebuild_key_list_if_damaged().await {
             Ok(false) => {}

@@ -8,7 +8,7 @@ use rusqlite::params;
 
 use super::{Reader, ScannedCopy};
 use crate::key_list::Section;
-use crate::key_list::cursor::{ListError, read_keys};
+use crate::key_list::chain::ListError;
 use crate::tables::row::{self, RECORD_COLUMN_COUNT, read_key};
 
 const CHUNK_KEYS_MAX: usize = 256;
@@ -83,7 +83,7 @@ impl Input {
         range: &KeyRange,
     ) -> Result<VecDeque<(Key, Found)>, ListError> {
         let copy = |key: &[u8]| reader.blobs.copy(key);
-        let keys = read_keys(reader.conn, section, range, self.chunk_keys, copy)?;
+        let keys = section.read_keys(reader.conn, range, self.chunk_keys, copy)?;
         Ok(keys.into_iter().map(|key| (key, Found::Entry)).collect())
     }
 
@@ -110,12 +110,13 @@ impl Input {
                 reader.metrics.report_damaged_row(slot, &"unreadable", &"invalid hint key");
                 continue;
             };
-            if !range.contains(&key) {
+            let copy = reader.read_copy(row, slot, &key, "hint checksum mismatch")?;
+            if range.contains(&key) {
+                hints.push_back((key, Found::Hint(target, Box::new(copy))));
+            } else if copy.is_some() {
+                // A damaged key must not end the range, because it could hide the later hints.
                 break;
             }
-
-            let copy = reader.read_copy(row, slot, &key, "hint checksum mismatch")?;
-            hints.push_back((key, Found::Hint(target, Box::new(copy))));
         }
         Ok(hints)
     }

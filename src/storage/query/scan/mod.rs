@@ -5,7 +5,7 @@
 //!
 //! Damage:
 //! - A key is reported as damaged if its row has a bad checksum, or is listed but cannot be found.
-//! - A slot is reported as doubtful if the list may lack one of its keys. After a damaged entry,
+//! - A slot is reported as doubtful if the list may lack one of its keys. After a broken link,
 //!   that is true of every slot.
 //!
 //! Caveat: a large value is read only if values are requested. Otherwise, the row's columns are
@@ -27,9 +27,9 @@ use rusqlite::{CachedStatement, Connection, Row, params};
 
 use super::blob_arena::BlobArena;
 use super::in_snapshot;
-use crate::key_list::cursor::ListError;
+use crate::key_list::chain::ListError;
 use crate::key_list::slot_keys::is_slot_empty;
-use crate::key_list::{self, Section};
+use crate::key_list::{Section, gaps};
 use crate::metrics::{Metrics, read_error};
 use crate::tables::row::{self, LoadedRow, RowInfo};
 use crate::tables::{hint, record};
@@ -180,9 +180,10 @@ impl<'a> ScanMerge<'a> {
             }
         }
 
-        let unlisted = key_list::unlisted_slots(self.reader.conn)?;
+        let page = builder.finish();
+        let unlisted = gaps::slots_within(self.reader.conn, &self.range, page.next.as_ref())?;
         let doubtful = unlisted.iter().filter(|slot| self.scan.slots.contains(*slot)).collect();
-        Ok(ScanPage { doubtful, has_omitted, ..builder.finish() })
+        Ok(ScanPage { doubtful, has_omitted, ..page })
     }
 
     /// Adds the list of keys to the inputs, and returns whether that leaves out tombstones.

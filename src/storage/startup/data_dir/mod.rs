@@ -48,6 +48,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::database::files::{is_non_empty, sync_directory};
+use crate::database::schema::SCHEMA_VERSION;
 use crate::{OpenError, disk_space};
 pub use archive::forget_cluster;
 pub(crate) use file_mark::FileMarkNote;
@@ -91,7 +92,7 @@ pub(super) struct LastRun {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "logged")]
     pub(super) had_wal_content: Option<bool>,
-    /// The schema version when the database was last opened. Any other version indicates damage.
+    /// The newest schema version that the database may have. A higher one indicates damage.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "schema")]
     pub(super) schema_version: Option<u32>,
@@ -278,6 +279,12 @@ impl DataDir {
             self.last_run.lock().has_unrecorded_loss = true;
             self.save_identity(&identity).map_err(io_error)?;
             self.keep_unused_log(&problem, now_ms).map_err(io_error)?;
+        }
+
+        // If the node is killed just after a migration, an older release must not take the new
+        // schema for damage.
+        if let Some(version) = &mut self.last_run.lock().schema_version {
+            *version = SCHEMA_VERSION.max(*version);
         }
 
         identity.generation += 1;
