@@ -5,8 +5,8 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use a3_ports::{
-    Delivery, Destination, Entropy, PeerError, PeerHandler, PeerReply, PeerRequest, Peers,
-    ReplicaCall, ReplyTo, Spawn,
+    Deliveries, Delivery, Destination, Entropy, PeerError, PeerHandler, PeerReply, PeerRequest,
+    Peers, ReplicaCall, ReplyTo, Spawn,
 };
 use a3_types::{InstanceId, NodeNum};
 use futures_util::future::BoxFuture;
@@ -21,7 +21,7 @@ use super::context::MeshContext;
 use super::metrics::Metrics;
 use super::pieces::Reassembler;
 use super::resolver::Resolver;
-use super::stream::peer::{Peer, PeerAddress};
+use super::stream::peer::{Peer, PeerAddress, reject_all};
 use super::stream::pending::PendingRequests;
 use super::stream::{forwards, link};
 
@@ -77,28 +77,32 @@ impl MeshPeers {
         self.peers.read().get(&node).cloned()
     }
 
-    /// Sends a call to the local replica, through the same handler as a remote call.
-    fn send_locally(&self, call: ReplicaCall, reply_to: ReplyTo) {
-        match self.context.handler() {
-            Some(handler) => {
-                handler.deliver(self.context.me, None, smallvec![Delivery { call, reply_to }])
-            }
-            None => reply_to.send(Err(PeerError::Unreachable)),
+    /// Sends calls to the local replica, through the same handler as remote calls.
+    fn send_locally(&self, deliveries: Deliveries) {
+        if let Some(handler) = self.context.handler() {
+            return handler.deliver(self.context.me, None, deliveries);
+        }
+        for delivery in deliveries {
+            delivery.reply_to.send(Err(PeerError::Unreachable));
         }
     }
 }
 
 impl Peers for MeshPeers {
     fn send(&self, to: NodeNum, call: ReplicaCall, reply_to: ReplyTo) {
+        self.send_many(to, smallvec![Delivery { call, reply_to }]);
+    }
+
+    fn send_many(&self, to: NodeNum, deliveries: Deliveries) {
         if to == self.context.me {
-            return self.send_locally(call, reply_to);
+            return self.send_locally(deliveries);
         }
 
-        let result = match self.peer(to) {
-            Some(peer) => peer.send(call, reply_to),
-            None => Err((reply_to, PeerError::Unreachable)),
+        let rejected = match self.peer(to) {
+            Some(peer) => peer.send(deliveries),
+            None => reject_all(deliveries, &PeerError::Unreachable),
         };
-        if let Err((reply_to, error)) = result {
+        for (reply_to, error) in rejected {
             self.context.metrics.record_failure(&error);
             reply_to.send(Err(error));
         }

@@ -61,8 +61,8 @@ pub struct ReplicaCall {
     pub trace: Option<Arc<Trace>>,
 }
 
-/// A request to a replica, and where to send the reply. This node's own requests are delivered one
-/// at a time, while a peer's requests are delivered in one batch per message.
+/// A request to a replica, and where to send the reply. Requests that were sent together, or
+/// arrived in one message, are delivered as one batch.
 #[derive(Debug)]
 pub struct Delivery {
     pub call: ReplicaCall,
@@ -85,6 +85,13 @@ pub enum Destination {
 pub trait Peers: Send + Sync {
     /// Queues a request for a replica. A request to this node itself bypasses the network.
     fn send(&self, to: NodeNum, call: ReplicaCall, reply_to: ReplyTo);
+
+    /// Like [`Self::send`], for requests that should share a message and a transaction.
+    fn send_many(&self, to: NodeNum, deliveries: Deliveries) {
+        for Delivery { call, reply_to } in deliveries {
+            self.send(to, call, reply_to);
+        }
+    }
 
     /// Sends an individual request outside the hot path.
     fn call(

@@ -20,8 +20,8 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use a3_ports::{
-    Clock, Destination, Inbox, PeerError, PeerReply, PeerRequest, Peers, ReplicaCall,
-    ReplicaResult, ReplyTo, Spawn,
+    Clock, Deliveries, Delivery, Destination, Inbox, PeerError, PeerReply, PeerRequest, Peers,
+    ReplicaCall, ReplicaResult, ReplyTo, Spawn,
 };
 use a3_protocol::faults::{FaultSet, MessageFate, NetworkFaults};
 use a3_storage::SqliteStore;
@@ -220,6 +220,15 @@ impl Peers for FaultyPeers {
             };
             tokio::join!(delivery, timeout);
         }));
+    }
+
+    fn send_many(&self, to: NodeNum, deliveries: Deliveries) {
+        if to == self.faults.me {
+            return self.inner.send_many(to, deliveries);
+        }
+        for Delivery { call, reply_to } in deliveries {
+            self.send(to, call, reply_to);
+        }
     }
 
     fn call(

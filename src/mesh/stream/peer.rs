@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 use a3_ports::metrics::{self, Gauge, RUNTIME_LABEL_VALUES};
-use a3_ports::{PeerError, PeerReply, PeerRequest, ReplicaCall, ReplicaResult, ReplyTo};
+use a3_ports::{Deliveries, Delivery, PeerError, PeerReply, PeerRequest, ReplicaResult, ReplyTo};
 use a3_types::{InstanceId, NodeNum};
 use futures_util::Stream;
 use parking_lot::{Mutex, MutexGuard};
@@ -84,6 +84,12 @@ fn unlock_and_wake(mut state: MutexGuard<'_, PeerState>, lane: Lane) {
     }
 }
 
+pub(in crate::mesh) type RejectedRequests = Vec<(ReplyTo, PeerError)>;
+
+pub(in crate::mesh) fn reject_all(deliveries: Deliveries, error: &PeerError) -> RejectedRequests {
+    deliveries.into_iter().map(|delivery| (delivery.reply_to, error.clone())).collect()
+}
+
 /// Abandons a proposal when its caller stops waiting.
 struct ForwardGuard<'a> {
     peer: &'a Peer,
@@ -141,26 +147,28 @@ impl Peer {
         }
     }
 
-    /// Queues a request. If that is impossible, returns the request's `reply_to` and the error.
-    pub(in crate::mesh) fn send(
-        &self,
-        call: ReplicaCall,
-        reply_to: ReplyTo,
-    ) -> Result<(), (ReplyTo, PeerError)> {
+    /// Queues requests, and wakes their streams only once all are queued. Returns those that could
+    /// not be queued.
+    pub(in crate::mesh) fn send(&self, deliveries: Deliveries) -> RejectedRequests {
         let now = Instant::now();
         let mut state = self.state.lock();
         if let ConnectionState::Down(error) = &state.connection {
-            return Err((reply_to, error.clone()));
+            return reject_all(deliveries, error);
         }
 
-        let (lane, is_first) = state
-            .pending_requests
-            .push(call, reply_to, now)
-            .map_err(|reply_to| (reply_to, PeerError::Overloaded))?;
-        if is_first {
-            unlock_and_wake(state, lane);
+        let mut rejected = Vec::new();
+        let mut wakers = [None, None];
+        for Delivery { call, reply_to } in deliveries {
+            match state.pending_requests.push(call, reply_to, now) {
+                Ok((lane, true)) => wakers[lane.index()] = state.wakers[lane.index()].take(),
+                Ok((_, false)) => {}
+                Err(reply_to) => rejected.push((reply_to, PeerError::Overloaded)),
+            }
         }
-        Ok(())
+        drop(state);
+
+        wakers.into_iter().flatten().for_each(Waker::wake);
+        rejected
     }
 
     pub(in crate::mesh) fn is_connected(&self) -> bool {

@@ -15,12 +15,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use a3_types::limits::{BATCHED_VALUE_BYTES_MAX, SMALL_VALUE_BYTES_MAX};
 use a3_types::{Key, Level, Slot};
-use futures_util::stream::{FuturesUnordered, StreamExt};
+use futures_util::stream::FuturesUnordered;
 use tokio::time::Instant;
 
 use super::request::{
     ConditionalPut, Failure, FailureKind, Get, ReadPurpose, ReadResult, Receipt, Write,
 };
+use super::wave;
 use super::window::{NARROW_WINDOW_KEYS, Weight};
 use crate::Node;
 
@@ -134,9 +135,14 @@ impl Node {
                 in_flight.push(execute_group(group, ticket));
             }
 
-            let Some((group_results, ticket, weight)) = in_flight.next().await else { break };
-            window.finish(ticket, weight);
-            results.extend(group_results);
+            let Some(finished) = wave::next_results(&*self.parts.peers, &mut in_flight).await
+            else {
+                break;
+            };
+            for (group_results, ticket, weight) in finished {
+                window.finish(ticket, weight);
+                results.extend(group_results);
+            }
         }
 
         results.sort_unstable_by_key(|(index, _)| *index);

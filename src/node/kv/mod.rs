@@ -10,4 +10,5 @@ pub mod import;
 pub(crate) mod replica;
 pub mod request;
 mod tools;
+mod wave;
 pub mod window;

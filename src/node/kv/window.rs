@@ -4,6 +4,9 @@
 //! wide window of large values would exhaust memory, and on a slow link, its operations would all
 //! time out together. A window therefore starts narrow, and is wide only for light operations, and
 //! only while they succeed quickly enough.
+//!
+//! A wide window that has filled up starts no more operations until half of them have finished.
+//! Otherwise, its keys would trickle to the replicas in ever smaller groups (see `wave`).
 
 use std::time::Duration;
 
@@ -33,6 +36,7 @@ impl WindowCapacity {
             deadline,
             narrow_keys: 0,
             extra_keys: 0,
+            refill_at: None,
             streak: 0,
             last_duration: Duration::ZERO,
         }
@@ -47,6 +51,8 @@ pub(super) struct Window<'a> {
     narrow_keys: usize,
     /// The keys in flight that use the shared capacity.
     extra_keys: usize,
+    /// While set, no operation starts until at most this many keys are in flight.
+    refill_at: Option<usize>,
     /// How many operations in a row have been light and quick.
     streak: usize,
     /// How long the last operation took.
@@ -75,6 +81,18 @@ impl Weight {
 impl<'a> Window<'a> {
     /// Returns a ticket if an operation may start now. It always may if nothing is in flight.
     pub(super) fn try_start(&mut self, expected: Weight) -> Option<Ticket<'a>> {
+        let keys_in_flight = self.narrow_keys + self.extra_keys;
+        if self.refill_at.is_some_and(|keys| keys_in_flight > keys) {
+            return None;
+        }
+
+        let ticket = self.take_place(expected);
+        let is_full_and_wide = ticket.is_none() && keys_in_flight > NARROW_WINDOW_KEYS;
+        self.refill_at = is_full_and_wide.then(|| NARROW_WINDOW_KEYS.max(keys_in_flight / 2));
+        ticket
+    }
+
+    fn take_place(&mut self, expected: Weight) -> Option<Ticket<'a>> {
         if self.narrow_keys < NARROW_WINDOW_KEYS {
             self.narrow_keys += 1;
             return Some(Ticket { started_at: Instant::now(), extra_permit: None });
@@ -111,6 +129,8 @@ impl<'a> Window<'a> {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::VecDeque;
+
     use tokio::time::sleep;
 
     use super::*;
@@ -140,6 +160,26 @@ mod tests {
         assert_eq!(wave(window, 1, Weight::Heavy).await, 1000);
         assert_eq!(wave(window, 1, Weight::Light).await, NARROW_WINDOW_KEYS);
         assert_eq!(fill(window, Weight::Heavy).len(), NARROW_WINDOW_KEYS);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn narrow_window_refills_key_by_key_and_wide_one_by_halves() {
+        let capacity = WindowCapacity::new(1024);
+        let window = &mut capacity.open(200, None);
+        let mut in_flight = VecDeque::from(fill(window, Weight::Light));
+
+        let mut refills = Vec::new();
+        for _ in 0..NARROW_WINDOW_KEYS + 200 {
+            window.finish(in_flight.pop_front().unwrap(), Weight::Light);
+            let tickets = fill(window, Weight::Light);
+            refills.push(tickets.len());
+            in_flight.extend(tickets);
+        }
+
+        refills.retain(|keys| *keys > 0);
+        let (narrow, wide) = refills.split_at(NARROW_WINDOW_KEYS - 1);
+        assert_eq!(narrow, [1; NARROW_WINDOW_KEYS - 1]);
+        assert_eq!(wide, [137, 100, 100]);
     }
 
     #[tokio::test(start_paused = true)]

@@ -4,6 +4,7 @@ pub(crate) mod backoff;
 pub mod deadline;
 pub(crate) mod directory;
 pub mod event_log;
+pub(crate) mod finish_on_drop;
 pub(crate) mod health;
 pub(crate) mod hint_backlog;
 pub(crate) mod latest;

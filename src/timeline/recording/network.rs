@@ -27,14 +27,15 @@ pub struct RecordingPeers {
     pub recorder: Arc<Recorder>,
 }
 
-impl Peers for RecordingPeers {
-    fn send(&self, to: NodeNum, call: ReplicaCall, mut reply_to: ReplyTo) {
+impl RecordingPeers {
+    /// Records a request, and returns a `ReplyTo` that records its reply.
+    fn record_request(&self, to: NodeNum, call: &ReplicaCall, mut reply_to: ReplyTo) -> ReplyTo {
         if let ReplicaRequest::Read { key, hints: true, .. } = &call.request {
             self.recorder.record(key, &Observation::AskedForHints);
         }
 
         let is_local = to == self.me;
-        if let Some((kind, subject)) = classify_call(&call, is_local) {
+        if let Some((kind, subject)) = classify_call(call, is_local) {
             let sent =
                 self.recorder.record(call.request.key(), &Observation::Sent { to, kind, subject });
             if !is_local {
@@ -45,8 +46,22 @@ impl Peers for RecordingPeers {
                 });
             }
         }
+        reply_to
+    }
+}
 
+impl Peers for RecordingPeers {
+    fn send(&self, to: NodeNum, call: ReplicaCall, reply_to: ReplyTo) {
+        let reply_to = self.record_request(to, &call, reply_to);
         self.inner.send(to, call, reply_to);
+    }
+
+    fn send_many(&self, to: NodeNum, deliveries: Deliveries) {
+        let recorded = deliveries.into_iter().map(|Delivery { call, reply_to }| {
+            let reply_to = self.record_request(to, &call, reply_to);
+            Delivery { call, reply_to }
+        });
+        self.inner.send_many(to, recorded.collect());
     }
 
     fn call(&self, to: Destination, request: PeerRequest, deadline: Instant) -> PeerFuture {

@@ -11,6 +11,7 @@ use tokio::time::Instant;
 use super::in_flight::RequestTag;
 use super::steps;
 use crate::clock::NodeClock;
+use crate::kv::wave;
 use crate::shared::deadline::Deadline;
 use crate::shared::reply_inbox::ReplyInbox;
 use crate::trace::debug_log;
@@ -37,7 +38,7 @@ impl ActiveWrite {
         let reply_to = self.inbox.reply_to_request(tag.pack(), to, &request);
         let trace = self.trace.clone();
         let call = ReplicaCall { epoch: self.epoch, request, deadline, kind: self.kind, trace };
-        peers.send(to, call, reply_to);
+        wave::send(peers, to, call, reply_to);
     }
 
     /// Passes a reply to the state machine. Replies from an earlier round do not count, because

@@ -17,8 +17,8 @@
 //!   sends the same record, because a second version would supersede any writes made in between.
 //! - Some replicas may store a record that others reject permanently because of their purge floor.
 //!   The import then overwrites those copies with a tombstone before it returns, including copies
-//!   from earlier attempts whose replies were lost. Each attempt therefore runs in its own task,
-//!   which continues until the deadline even if the client disconnects.
+//!   from earlier attempts whose replies were lost. Each attempt therefore continues until the
+//!   deadline even if the client disconnects.
 //!
 //! Caveats:
 //! - The copies of a partly rejected record remain if the node stops before it has overwritten
@@ -37,7 +37,7 @@ use a3_protocol::quorum::{
 use a3_protocol::topology::ring::Ring;
 use a3_types::limits::transfer_time;
 use a3_types::{Content, Epoch, Hlc, Key, Level, NewContent, Record, Version};
-use tokio::sync::{Mutex, oneshot};
+use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use super::Coordinator;
@@ -45,6 +45,7 @@ use super::active_write::write_request;
 use super::in_flight::{RequestEvent, RequestTag, RequestsInFlight};
 use crate::kv::request::{FailedPut, Failure, FailureKind, Get, Put, ReadPurpose, ReadResult};
 use crate::shared::deadline::Deadline;
+use crate::shared::finish_on_drop::FinishOnDrop;
 use crate::shared::reply_inbox::ReplyInbox;
 use crate::trace;
 
@@ -217,21 +218,12 @@ impl Coordinator {
         import: &Arc<Mutex<ActiveImport>>,
         deadline: Deadline,
     ) -> Result<ImportOutcome, Failure> {
-        let (sender, receiver) = oneshot::channel();
         let coordinator = Arc::clone(self);
         let import = Arc::clone(import);
-        let attempt = async move {
-            let result =
-                coordinator.import_until_deadline(&mut *import.lock().await, deadline).await;
-            // The send fails if the caller was dropped. Nothing else needs the result.
-            let _ = sender.send(result);
-        };
-        self.parts.spawn.spawn(Box::pin(trace::with_trace(trace::current_trace(), attempt)));
-
-        // The task is only dropped without a result when the node is stopping.
-        receiver
-            .await
-            .unwrap_or_else(|_| Err(Failure::unsent(FailureKind::NotReady, Level::Quorum)))
+        let attempt = trace::with_trace(trace::current_trace(), async move {
+            coordinator.import_until_deadline(&mut *import.lock().await, deadline).await
+        });
+        FinishOnDrop::new(&*self.parts.spawn, Box::pin(attempt)).await
     }
 
     /// Makes one attempt to import the record. If a replica rejects it as purged, any copies that

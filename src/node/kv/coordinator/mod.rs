@@ -37,6 +37,7 @@ use a3_types::{Epoch, NodeNum};
 use tokio::time::Instant;
 
 use crate::kv::backpressure::Backpressure;
+use crate::kv::wave;
 use crate::parts::NodeParts;
 use crate::shared::deadline::Deadline;
 use crate::trace;
@@ -110,6 +111,7 @@ impl Coordinator {
     ) {
         let deadline = Some(deadline.end());
         let trace = trace::current_trace();
-        self.parts.peers.send(to, ReplicaCall { epoch, request, deadline, kind, trace }, reply_to);
+        let call = ReplicaCall { epoch, request, deadline, kind, trace };
+        wave::send(&*self.parts.peers, to, call, reply_to);
     }
 }

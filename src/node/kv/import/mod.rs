@@ -30,7 +30,7 @@ use schedule::{FinishedLine, write_lines};
 
 /// The most keys that an import writes at once. Twice as many would save a tenth of the CPU time,
 /// but the writes of other clients queue behind them.
-const WIDE_WINDOW_KEYS: usize = 128;
+const WIDE_WINDOW_KEYS: usize = 256;
 /// How long a line is retried while too few replicas are reachable.
 pub const LINE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -189,7 +189,8 @@ impl Node {
             on_result(line, result);
         };
 
-        write_lines(lines, window, self.slot_lookup(), write_line, count_and_report).await
+        let peers = &*self.parts.peers;
+        write_lines(lines, window, peers, self.slot_lookup(), write_line, count_and_report).await
     }
 }
 

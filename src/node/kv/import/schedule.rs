@@ -13,12 +13,14 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use a3_ports::Peers;
 use a3_types::{Key, Slot};
 use futures_util::future::{BoxFuture, FutureExt};
 use futures_util::stream::{FuturesUnordered, Stream, StreamExt};
 
 use super::{ImportError, ImportLine, LineResult};
 use crate::kv::request::Failure;
+use crate::kv::wave;
 use crate::kv::window::{Weight, Window};
 
 /// The maximum number of lines in memory, whether in progress or waiting.
@@ -33,6 +35,7 @@ pub(super) type FinishedLine = (ImportLine, Result<LineResult, Failure>);
 pub(super) async fn write_lines<'a, E>(
     lines: impl Stream<Item = Result<ImportLine, E>> + Unpin,
     mut window: Window<'_>,
+    peers: &dyn Peers,
     slot_of: impl Fn(&Key) -> Slot,
     write_line: impl Fn(ImportLine) -> BoxFuture<'a, FinishedLine>,
     mut on_result: impl FnMut(ImportLine, LineResult),
@@ -56,15 +59,18 @@ pub(super) async fn write_lines<'a, E>(
         let can_read_more = !has_failed && input_end.is_none() && backlog.has_capacity();
         tokio::select! {
             biased;
-            Some(((line, result), ticket)) = in_flight.next() => {
-                backlog.finish(&line);
-                window.finish(ticket, Weight::of_value(line.bytes()));
-                match result {
-                    Ok(result) => on_result(line, result),
-                    Err(failure) => {
-                        if earliest_failure.as_ref().is_none_or(|(first, _)| line.number < *first) {
+            Some(finished) = wave::next_results(peers, &mut in_flight) => {
+                for ((line, result), ticket) in finished {
+                    backlog.finish(&line);
+                    window.finish(ticket, Weight::of_value(line.bytes()));
+                    let is_earliest =
+                        earliest_failure.as_ref().is_none_or(|(first, _)| line.number < *first);
+                    match result {
+                        Ok(result) => on_result(line, result),
+                        Err(failure) if is_earliest => {
                             earliest_failure = Some((line.number, failure));
                         }
+                        Err(_) => {}
                     }
                 }
             }

@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use super::schedule::BUFFERED_LINES_MAX;
 use super::*;
 use crate::kv::window::WindowCapacity;
+use crate::testing::fakes::FakePeers;
 
 fn line(number: u64, key: &str, bytes: usize) -> ImportLine {
     let content = NewContent::value(vec![0; bytes]);
@@ -64,7 +65,8 @@ async fn run_import(
     let mut finished = Vec::new();
     let capacity = WindowCapacity::new(0);
     let on_result = |line: ImportLine, _| finished.push(line.number);
-    let result = write_lines(lines, capacity.open(0, None), slot_of, work, on_result).await;
+    let peers = FakePeers::default();
+    let result = write_lines(lines, capacity.open(0, None), &peers, slot_of, work, on_result).await;
     let activity = std::mem::take(&mut *activity.lock());
     (result, finished, activity)
 }
@@ -109,7 +111,8 @@ async fn import_stops_reading_at_its_memory_and_line_limits() {
     let work =
         |_: ImportLine| -> BoxFuture<'static, FinishedLine> { std::future::pending().boxed() };
     let capacity = WindowCapacity::new(0);
-    let import = write_lines(endless, capacity.open(0, None), slot_of, work, |_, _| ());
+    let peers = FakePeers::default();
+    let import = write_lines(endless, capacity.open(0, None), &peers, slot_of, work, |_, _| ());
     tokio::pin!(import);
     assert!(futures_util::poll!(&mut import).is_pending());
     assert_eq!(*lines_read.lock(), BUFFERED_LINES_MAX as u64);

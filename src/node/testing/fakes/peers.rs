@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use a3_ports::{
-    Destination, PeerError, PeerReply, PeerRequest, Peers, ReplicaCall, ReplicaResult, ReplyTo,
+    Deliveries, Destination, PeerError, PeerReply, PeerRequest, Peers, ReplicaCall, ReplicaResult,
+    ReplyTo,
 };
 use a3_types::{InstanceId, NodeNum};
 use futures_util::FutureExt;
@@ -21,6 +22,8 @@ pub(crate) type Behavior = Box<dyn Fn(ReplicaCall) -> ReplicaResult + Send>;
 pub(crate) struct FakePeers {
     peers: Mutex<BTreeMap<NodeNum, Behavior>>,
     sent: AtomicU64,
+    /// The recipient and the number of requests of each call to [`Peers::send_many`].
+    pub(crate) waves: Mutex<Vec<(NodeNum, usize)>>,
     introduced: Mutex<Vec<(NodeNum, InstanceId)>>,
     set_peer_hook: Mutex<Option<Box<dyn FnOnce() + Send>>>,
 }
@@ -63,6 +66,13 @@ impl Peers for FakePeers {
         let reply =
             self.peers.lock().get(&to).map_or(Err(PeerError::Unreachable), |peer| peer(call));
         reply_to.send(reply);
+    }
+
+    fn send_many(&self, to: NodeNum, deliveries: Deliveries) {
+        self.waves.lock().push((to, deliveries.len()));
+        for delivery in deliveries {
+            self.send(to, delivery.call, delivery.reply_to);
+        }
     }
 
     fn call(

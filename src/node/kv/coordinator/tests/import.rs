@@ -373,6 +373,18 @@ async fn import_over_a_partly_purged_tombstone_is_removed() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn import_runs_in_its_callers_task_so_that_it_can_join_a_wave() {
+    let world = world(3, 3);
+    let key = world.key(1);
+    let import = Arc::new(tokio::sync::Mutex::new(new_import(&key, value(&key, at(5)))));
+    let deadline = Instant::now() + Duration::from_secs(1);
+
+    let outcome = world.coordinator.import(&import, deadline.into()).now_or_never();
+
+    assert_eq!(outcome, Some(Ok(STORED)));
+}
+
+#[tokio::test(start_paused = true)]
 async fn rejected_import_is_removed_after_the_client_disconnects() {
     let world = world(3, 3);
     let key = world.key(1);
