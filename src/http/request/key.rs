@@ -80,6 +80,10 @@ pub(in crate::http) fn parse_key(bytes: Bytes) -> Result<Key, Problem> {
 /// Removes one level of percent-encoding. Returns `None` if a `%` is not followed by two
 /// hexadecimal digits.
 pub(in crate::http) fn percent_decode(raw: &[u8]) -> Option<Cow<'_, [u8]>> {
+    if !raw.contains(&b'%') {
+        return Some(Cow::Borrowed(raw));
+    }
+
     // The library would keep such a `%` as it is, and so guess which key the client meant.
     let starts_with_escape =
         |rest: &[u8]| rest.get(..2).is_some_and(|digits| digits.iter().all(u8::is_ascii_hexdigit));

@@ -58,6 +58,9 @@ pub(super) static EXPOSED_HEADERS: [HeaderName; 17] = [
     HeaderName::from_static("x-request-id"),
 ];
 
+/// How many headers the response to a read usually has, so that their map need not grow.
+const READ_RESPONSE_HEADERS: usize = 12;
+
 /// The latest time that an HTTP date can represent (the end of 9999), in Unix milliseconds.
 const HTTP_DATE_MS_MAX: u64 = 253_402_300_799_000;
 
@@ -123,7 +126,6 @@ pub(super) fn read_response(
     };
 
     let headers = response.headers_mut();
-    headers.reserve(8);
     insert_version(headers, &record.version);
     headers.insert(A3_STRICT.clone(), bool_header(found.strict));
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
@@ -300,6 +302,7 @@ fn is_media(content_type: &[u8]) -> bool {
 
 fn response_with_content_type(body: Body, content_type: HeaderValue) -> Response {
     let mut response = Response::new(body);
+    response.headers_mut().reserve(READ_RESPONSE_HEADERS);
     response.headers_mut().insert(CONTENT_TYPE, content_type);
     response
 }

@@ -6,10 +6,13 @@
 //! response.
 
 use a3_types::ClusterId;
-use axum::http::{HeaderMap, HeaderValue};
+use axum::http::{HeaderMap, HeaderName, HeaderValue};
 
 use crate::http::problem::{Code, Problem};
 use crate::rest::problem::A3_CLUSTER;
+
+/// Looking a header up by a string would parse its name for every request.
+static HEADER_NAME: HeaderName = HeaderName::from_static(A3_CLUSTER);
 
 /// A request's `A3-Cluster` header, compared with the cluster of this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,7 +29,7 @@ pub(super) enum ClusterMatch {
 
 impl ClusterMatch {
     pub(super) fn of(headers: &HeaderMap, own_cluster: impl FnOnce() -> Option<ClusterId>) -> Self {
-        let Some(header) = headers.get(A3_CLUSTER) else { return Self::Accepted };
+        let Some(header) = headers.get(&HEADER_NAME) else { return Self::Accepted };
         let own_cluster = own_cluster();
         if header == "*" {
             return own_cluster.map_or(Self::Accepted, Self::Asked);

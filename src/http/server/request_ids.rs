@@ -30,7 +30,8 @@ impl RequestIdGenerator {
 
     fn generate(&self) -> HeaderValue {
         let sequence = self.next_number.fetch_add(1, Ordering::Relaxed);
-        let id = format!("{:012x}{sequence:012x}", self.prefix);
+        // As one number, the ID takes one allocation, and rarely any padding, which is slow.
+        let id = format!("{:024x}", u128::from(self.prefix) << 48 | u128::from(sequence));
 
         // Hexadecimal digits are always a valid header value.
         HeaderValue::try_from(id).unwrap_or(HeaderValue::from_static(""))

@@ -371,12 +371,17 @@ impl ReadMachine {
 
     /// Returns how many replies a group needs besides those that satisfy `counts`.
     fn shortfall(&self, group: Group<'_>, counts: impl Fn(&ReadReply) -> bool) -> usize {
+        let home_counts = |node| self.replies.get(node).is_some_and(&counts);
+        let shortfall = group.shortfall(self.level, home_counts);
+        // A healthy read checks this many times, and need not work out who could stand in.
+        if !self.fallback_replies.any(&counts) {
+            return shortfall;
+        }
+
         let fallback_counts =
             |node: &NodeNum| self.fallback_replies.get(*node).is_some_and(&counts);
         let fallbacks = self.placement().stand_ins(group, self.level).filter(fallback_counts);
-
-        let home_counts = |node| self.replies.get(node).is_some_and(&counts);
-        group.shortfall(self.level, home_counts).saturating_sub(fallbacks.count())
+        shortfall.saturating_sub(fallbacks.count())
     }
 
     /// Returns the next node to ask, and whether it is asked as a home replica. The order is:
