@@ -299,6 +299,10 @@ impl SqliteStore {
                 threads.dir.record_close(&self.identity.lock(), checkpointed, damage)
             {
                 tracing::warn!(%error, "cannot record the shutdown in the identity file");
+                // The next startup will assume a crash, and must find the log.
+                if let Some((conn, _)) = &last_conn {
+                    connection::keep_log_on_close(conn);
+                }
             }
         }
 

@@ -380,3 +380,18 @@ fn store_accepts_no_writes_after_a_failed_commit() {
     .run();
     assert!(matches!(result.now_or_never(), Some(Ok(Err(StoreError::Failed(_))))));
 }
+
+#[test]
+fn shutdown_that_cannot_be_recorded_keeps_the_log() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open(dir.path());
+    call(&*store, write("k", 1, "v"));
+
+    // Like a full disk, this keeps the identity file from being replaced.
+    let obstacle = dir.path().join("identity.new");
+    std::fs::create_dir(&obstacle).unwrap();
+    store.close();
+    std::fs::remove_dir(&obstacle).unwrap();
+
+    assert_eq!(value_of(call(&*open(dir.path()), read("k"))).unwrap(), "v");
+}
