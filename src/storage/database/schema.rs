@@ -119,10 +119,14 @@ pub(crate) fn remove_conflicts(conn: &Connection, version: u32) -> rusqlite::Res
 fn remove_conflict(conn: &Connection, entry: &SchemaEntry) -> rusqlite::Result<()> {
     let SchemaEntry { kind, name, sql, .. } = entry;
     if kind == "table" && !entry.is_statistics() {
-        tracing::warn!(
-            "renaming the table {name} to {name}_renamed, because a3 now needs its name"
-        );
-        return conn.execute_batch(&format!("ALTER TABLE {name} RENAME TO {name}_renamed"));
+        let entries = read_entries(conn)?;
+        let mut new_name = format!("{name}_renamed");
+        while contains_name(&entries, &new_name) {
+            new_name.push_str("_renamed");
+        }
+
+        tracing::warn!("renaming the table {name} to {new_name}, because a3 now needs its name");
+        return conn.execute_batch(&format!("ALTER TABLE {name} RENAME TO {new_name}"));
     }
 
     tracing::warn!(sql, "dropping the {kind} {name}, which another program added to the database");
