@@ -71,7 +71,10 @@ pub trait HashTreeStore: Send + Sync {
 
     /// Compares the list from which scans take their keys with the records, and mends it. Each item
     /// runs one short step, and says how many keys it has mended.
-    fn check_key_list(&self) -> BoxStream<'static, Result<u64, StoreError>>;
+    ///
+    /// The entry of a missing record is kept in `sole_slots`, which no other replica could restore.
+    /// It is the only evidence of the loss.
+    fn check_key_list(&self, sole_slots: SlotSet) -> BoxStream<'static, Result<u64, StoreError>>;
 
     /// Rebuilds that list if it has turned out to be damaged, and returns whether it did. Writes
     /// wait meanwhile.

@@ -177,7 +177,7 @@ impl<A: DiskAccess> HashTreeStore for ModelStore<A> {
         SlotSet::NONE
     }
 
-    fn check_key_list(&self) -> BoxStream<'static, Result<u64, StoreError>> {
+    fn check_key_list(&self, _: SlotSet) -> BoxStream<'static, Result<u64, StoreError>> {
         Box::pin(stream::empty())
     }
 

@@ -11,7 +11,7 @@
 //! - A partial page names every slot that the walk has skipped, even under an earlier topology.
 //! - A common prefix is listed if the newest copy of one of its keys is live.
 //! - A damaged copy does not count. The key is read at quorum ([`ListingState::Unsure`]), which
-//!   repairs the copy. If the read fails, the key is listed without its record.
+//!   repairs the copy. If the read fails or finds no record, the key is listed as damaged.
 //!
 //! After a long run of tombstones, replicas are allowed to omit further ones. A live key that is
 //! missing from such a reply may have been deleted, so it is also read at quorum. A lagging replica
@@ -303,6 +303,8 @@ impl ListingMachine {
         }
 
         match result {
+            // A replica knows that the key should have a record, so finding none is a loss.
+            Ok((None, _)) if unsure_key.is_damaged => self.add_to_page(unsure_key.key, None),
             Ok((mut newest, is_strict)) => {
                 if !self.request.values
                     && let Some(record) = &mut newest

@@ -120,6 +120,16 @@ fn replica_returns_one_live_key_per_common_prefix() {
     assert_eq!(page_of(&within), ("b/1 b/2 b/3 b/4".into(), None));
 }
 
+#[test]
+fn damaged_key_of_which_no_replica_has_a_record_is_listed_as_damaged() {
+    let mut world = world(1, 1, Keys::new(), Vec::new());
+    world.replicas.get_mut(&NodeNum(1)).unwrap().rows.insert(key("lost"), None);
+
+    let page = world.page(request("", "", 10)).unwrap();
+
+    assert_eq!(page.items, [ListedKey { key: key("lost"), outline: None }]);
+}
+
 /// A replica in memory, with its faults.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Replica {

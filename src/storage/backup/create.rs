@@ -38,7 +38,7 @@ use super::verify::{self, InvalidBackup};
 use crate::checkpoint::Checkpointer;
 use crate::database::batch_error::indicates_damage;
 use crate::database::connection::{self, Role};
-use crate::database::files::is_quota_exhausted;
+use crate::database::files::{filesystem_space, is_quota_exhausted};
 use crate::database::schema::{self, SCHEMA_VERSION};
 use crate::disk_space;
 use crate::pool::ReadPool;
@@ -353,7 +353,7 @@ impl BackupJob {
         let live =
             self.source.read_pool.read_detached(disk_space::live_bytes).map_err(store_error)?;
         let required_bytes = live.map_err(sqlite_error)? + self.free_bytes_min();
-        let (_, free) = disk_space::filesystem_space(self.database_path()).map_err(backup_error)?;
+        let (_, free) = filesystem_space(self.database_path()).map_err(backup_error)?;
         if free < required_bytes {
             let reason =
                 format!("a backup copy needs {required_bytes} bytes, but only {free} are free");
@@ -370,8 +370,7 @@ impl BackupJob {
         let is_out_of_space = Arc::new(AtomicBool::new(false));
         let out_of_space_flag = Arc::clone(&is_out_of_space);
         let should_stop = move || {
-            let lacks_space =
-                disk_space::filesystem_space(&database).is_ok_and(|(_, free)| free < free_min);
+            let lacks_space = filesystem_space(&database).is_ok_and(|(_, free)| free < free_min);
             out_of_space_flag.fetch_or(lacks_space, Ordering::Relaxed);
             lacks_space || cancellation.is_cancelled()
         };

@@ -374,7 +374,7 @@ impl Restore<'_> {
         }
 
         // The list of keys is rebuilt later, once the records have been verified.
-        migrations::migrate(conn, None).map_err(|error| match error {
+        migrations::migrate(conn, |_| Ok(())).map_err(|error| match error {
             MigrationError::NewerSchema { found } => {
                 RestoreError::NewerSchema { path: self.options.file.clone(), found }
             }

@@ -1,4 +1,4 @@
-//! File system quirks: quotas, descriptor limits, and directories that cannot be synced.
+//! The file system: free space, quotas, descriptor limits, and directories that cannot be synced.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write as _};
@@ -88,6 +88,13 @@ pub(crate) fn is_low_on_file_descriptors() -> bool {
         Ok(lowest) => u64::try_from(lowest.as_raw_fd()).is_ok_and(|fd| fd >= limit - limit / 10),
         Err(error) => error == Errno::MFILE,
     }
+}
+
+/// Returns the size of the disk that holds `path`, and the free bytes available to this process.
+pub(crate) fn filesystem_space(path: &Path) -> io::Result<(u64, u64)> {
+    let disk = rustix::fs::statvfs(path)?;
+    let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize).min(i64::MAX as u64 / 4);
+    Ok((bytes(disk.f_blocks), bytes(disk.f_bavail)))
 }
 
 #[cfg(test)]

@@ -5,12 +5,10 @@
 //! - A file with a newer schema is rejected and left unchanged, because an older release could not
 //!   uphold the guarantees of the newer one.
 
-use a3_types::{Slot, TokenSeed};
+use a3_types::units::human_bytes;
 use rusqlite::{Connection, TransactionBehavior};
 
 use super::schema::{self, MIGRATIONS, SCHEMA_VERSION};
-use crate::key_list::gaps::Gap;
-use crate::key_list::rebuild::{self, LackOfSpace};
 
 const FIRST_SCHEMA_WITH_KEY_LIST: u32 = 11;
 
@@ -25,13 +23,23 @@ pub(crate) enum MigrationError {
     Sqlite(#[from] rusqlite::Error),
 }
 
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the list of keys needs {} of free disk space while it is built, but there is only {}",
+    human_bytes(*.needed_bytes), human_bytes(*.free_bytes)
+)]
+pub struct LackOfSpace {
+    pub(crate) needed_bytes: u64,
+    pub(crate) free_bytes: u64,
+}
+
 /// Migrates the file to [`SCHEMA_VERSION`] in one transaction. After a crash it has the old
 /// schema or the new one. Also removes any additions by a user that conflict with the schema.
 ///
-/// Without the `seed` of the cluster's tokens, the list of keys is left for a scrub to fill.
+/// If the list of keys is new, `fill_key_list` runs within the transaction.
 pub(crate) fn migrate(
     conn: &mut Connection,
-    seed: Option<TokenSeed>,
+    fill_key_list: impl FnOnce(&Connection) -> Result<(), MigrationError>,
 ) -> Result<(), MigrationError> {
     let found: u32 = conn.pragma_query_value(None, "user_version", |row| row.get(0))?;
     if found > SCHEMA_VERSION {
@@ -47,26 +55,11 @@ pub(crate) fn migrate(
         transaction.execute_batch(migration)?;
     }
     if (1..FIRST_SCHEMA_WITH_KEY_LIST).contains(&found) {
-        fill_key_list(&transaction, seed)?;
+        fill_key_list(&transaction)?;
     }
     transaction.pragma_update(None, "user_version", SCHEMA_VERSION)?;
     transaction.commit()?;
     Ok(())
-}
-
-fn fill_key_list(conn: &Connection, seed: Option<TokenSeed>) -> Result<(), MigrationError> {
-    let Some(seed) = seed else {
-        if conn.prepare("SELECT 1 FROM records")?.exists([])? {
-            Slot::all().try_for_each(|slot| Gap::default().record(conn, slot))?;
-        }
-        return Ok(());
-    };
-
-    let reader = rebuild::open_reader(conn)?;
-    rebuild::check_space(&reader)?;
-
-    tracing::info!("upgrading the database, which takes a few seconds per million keys");
-    Ok(rebuild::fill(conn, &reader, seed)?)
 }
 
 #[cfg(test)]
@@ -76,10 +69,10 @@ mod tests {
     #[test]
     fn empty_database_is_migrated_once() {
         let mut conn = Connection::open_in_memory().unwrap();
-        migrate(&mut conn, None).unwrap();
+        migrate(&mut conn, |_| Ok(())).unwrap();
         conn.execute("INSERT INTO facts VALUES ('x', x'', 0)", []).unwrap();
 
-        migrate(&mut conn, None).unwrap();
+        migrate(&mut conn, |_| Ok(())).unwrap();
 
         let facts: u32 =
             conn.query_row("SELECT count(*) FROM facts", [], |row| row.get(0)).unwrap();
@@ -97,7 +90,7 @@ mod tests {
             conn.pragma_update(None, "user_version", from).unwrap();
             conn.execute("INSERT INTO facts VALUES ('x', x'', 0)", []).unwrap();
 
-            migrate(&mut conn, None).unwrap();
+            migrate(&mut conn, |_| Ok(())).unwrap();
 
             let count = |table| -> u32 {
                 conn.query_row(&format!("SELECT count(*) FROM {table}"), [], |row| row.get(0))
@@ -121,7 +114,7 @@ mod tests {
     #[test]
     fn schema_is_intact_again_after_a_rename_is_undone() {
         let mut conn = Connection::open_in_memory().unwrap();
-        migrate(&mut conn, None).unwrap();
+        migrate(&mut conn, |_| Ok(())).unwrap();
 
         conn.execute_batch("ALTER TABLE records RENAME TO other").unwrap();
         assert!(!schema::is_intact(&conn).unwrap());
@@ -135,7 +128,7 @@ mod tests {
         let mut conn = Connection::open_in_memory().unwrap();
         conn.pragma_update(None, "user_version", SCHEMA_VERSION + 1).unwrap();
 
-        let error = migrate(&mut conn, None).unwrap_err();
+        let error = migrate(&mut conn, |_| Ok(())).unwrap_err();
         assert!(
             matches!(error, MigrationError::NewerSchema { found } if found == SCHEMA_VERSION + 1)
         );

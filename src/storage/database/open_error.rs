@@ -5,10 +5,9 @@ use std::path::{Path, PathBuf};
 
 use a3_types::{ClusterId, NodeNum};
 
-use super::migrations::MigrationError;
+use super::migrations::{LackOfSpace, MigrationError};
 use super::schema;
 use crate::database::batch_error::indicates_damage_or_bad_schema;
-use crate::key_list::rebuild::LackOfSpace;
 
 /// Why a store could not be opened. The data directory is unchanged unless the error is `Io`,
 /// `Sqlite` or `Threads`.

@@ -33,6 +33,7 @@ use rusqlite::Connection;
 use tokio::time::Instant;
 
 use super::database::connection::PAGE_BYTES;
+use super::database::files::filesystem_space;
 use super::database::wal::{CheckpointMode, checkpoint};
 use super::engine::Mutation;
 use super::status::StoreStatus;
@@ -223,13 +224,6 @@ pub(crate) fn release_spare_file(database: &Path) {
         // If this fails, the next write will report the full disk.
         let _ = fs::remove_file(spare);
     }
-}
-
-/// Returns the size of the disk that holds `path`, and the free bytes available to this process.
-pub(crate) fn filesystem_space(path: &Path) -> io::Result<(u64, u64)> {
-    let disk = rustix::fs::statvfs(path)?;
-    let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize).min(i64::MAX as u64 / 4);
-    Ok((bytes(disk.f_blocks), bytes(disk.f_bavail)))
 }
 
 /// Returns the total size of the pages in use.

@@ -21,6 +21,10 @@ impl Batch<'_> {
     ) -> rusqlite::Result<()> {
         let new = new.map(Section::of_record);
         match old.map(|row| row.record().map(Section::of_record)) {
+            // Deleting a key whose row was lost must also remove the entry that reports the loss.
+            None if new == Some(Section::Deleted) => {
+                self.move_entry(slot, key.as_bytes(), &[Section::Live], new)
+            }
             None => self.move_entry(slot, key.as_bytes(), &[], new),
             Some(Some(section)) if Some(section) == new => Ok(()),
             Some(Some(section)) => self.move_entry(slot, key.as_bytes(), &[section], new),

@@ -46,6 +46,7 @@ use super::index::counters::{CounterChanges, Counters, HintCounters};
 use super::index::hashtree::HashTreeChange;
 use super::index::result_log::ResultLog;
 use super::index::saved_counters;
+use super::key_list::rebuild::fill_in_migration;
 use super::metrics::Metrics;
 use super::tables::floors::FloorTable;
 use super::tables::row::{self, LoadedRow, RecordColumns};
@@ -93,7 +94,8 @@ impl Engine {
         let sqlite_error = |e: rusqlite::Error| OpenError::sqlite(path, &e);
         let mut conn =
             connection::open(path, Role::Writer(SyncMode::Full)).map_err(sqlite_error)?;
-        migrations::migrate(&mut conn, seed).map_err(|e| OpenError::migration(path, e))?;
+        migrations::migrate(&mut conn, |conn| fill_in_migration(conn, seed))
+            .map_err(|e| OpenError::migration(path, e))?;
         connection::set_synchronous(&conn, durability).map_err(sqlite_error)?;
 
         let hints = HintCounters::load(&conn).map_err(sqlite_error)?;

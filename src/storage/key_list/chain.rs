@@ -44,7 +44,7 @@ fn read_entry<'a>(row: &'a Row<'_>) -> Result<(&'a [u8], i64), ListError> {
 }
 
 /// A damaged page of the list is mended like a broken link, and is no reason to give up the records.
-fn blame_chain(error: ListError) -> ListError {
+pub(super) fn blame_chain(error: ListError) -> ListError {
     match error {
         ListError::Sqlite(error) if indicates_damage(&error) => ListError::BrokenChain,
         error => error,

@@ -4,7 +4,7 @@
 //! the slots that have a gap. Every step has its own snapshot, so its findings are only suspicions,
 //! which the writer checks again.
 
-use a3_types::{Direction, Key, KeyRange, Slot, TokenSeed};
+use a3_types::{Direction, Key, KeyRange, Slot, SlotSet, TokenSeed};
 use bytes::Bytes;
 use rusqlite::Connection;
 
@@ -35,9 +35,15 @@ pub(crate) struct Findings {
 impl CheckStep {
     pub(crate) const FIRST: Self = Self::Entries(Section::Live, Bytes::new());
 
-    pub(crate) fn run(self, conn: &Connection, seed: TokenSeed) -> Result<Findings, ListError> {
+    /// An entry without a row is no suspect in `sole_slots`.
+    pub(crate) fn run(
+        self,
+        conn: &Connection,
+        seed: TokenSeed,
+        sole_slots: SlotSet,
+    ) -> Result<Findings, ListError> {
         match self {
-            Self::Entries(section, from) => check_entries(conn, seed, section, from),
+            Self::Entries(section, from) => check_entries(conn, seed, sole_slots, section, from),
             Self::Rows(slot) => check_rows(conn, seed, slot),
         }
     }
@@ -46,6 +52,7 @@ impl CheckStep {
 fn check_entries(
     conn: &Connection,
     seed: TokenSeed,
+    sole_slots: SlotSet,
     section: Section,
     from: Bytes,
 ) -> Result<Findings, ListError> {
@@ -59,7 +66,12 @@ fn check_entries(
 
     let mut suspects = Vec::new();
     for key in keys {
-        if section_of_stored_row(conn, key.token(seed).slot(), &key)? != Some(section) {
+        let slot = key.token(seed).slot();
+        let is_suspect = match section_of_stored_row(conn, slot, &key)? {
+            Some(of_row) => of_row != section,
+            None => !sole_slots.contains(slot),
+        };
+        if is_suspect {
             suspects.push(key);
         }
     }

@@ -7,6 +7,8 @@ use a3_types::{Direction, KeyRange, Slot, SlotSet};
 use bytes::Bytes;
 use rusqlite::{Connection, params};
 
+use super::chain::{ListError, blame_chain};
+
 const WIDEN_GAP: &str = "INSERT INTO unlisted_slots VALUES (?1, ?2, ?3) ON CONFLICT DO UPDATE \
     SET first_key = min(first_key, ?2), last_key = max(last_key, ?3)";
 const SELECT_SLOTS: &str = "SELECT slot FROM unlisted_slots \
@@ -37,7 +39,7 @@ pub(crate) fn slots_within(
     conn: &Connection,
     range: &KeyRange,
     next: Option<&Bytes>,
-) -> rusqlite::Result<SlotSet> {
+) -> Result<SlotSet, ListError> {
     let (from, before) = match range.direction {
         Direction::Forward => (&range.from, next.or(range.before.as_ref())),
         Direction::Reverse => (next.unwrap_or(&range.from), range.before.as_ref()),
@@ -45,7 +47,8 @@ pub(crate) fn slots_within(
 
     let mut select = conn.prepare_cached(SELECT_SLOTS)?;
     let bounds = params![&from[..], before.map(|before| &before[..])];
-    select.query_map(bounds, |row| row.get(0).map(Slot))?.collect()
+    let slots = select.query_map(bounds, |row| row.get(0).map(Slot)).and_then(Iterator::collect);
+    slots.map_err(|error| blame_chain(error.into()))
 }
 
 pub(crate) fn close(conn: &Connection, slot: Slot) -> rusqlite::Result<()> {

@@ -7,32 +7,22 @@ use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::path::Path;
 
-use a3_types::units::human_bytes;
 use a3_types::{Slot, TokenSeed};
 use rusqlite::Connection;
 
-use super::chain::ChainBuilder;
+use super::Section;
+use super::chain::{ChainBuilder, ListError};
 use super::gaps::Gap;
 use super::slot_keys::SlotKeys;
-use super::{Section, section_sql};
 use crate::database::connection::{self, Role};
+use crate::database::files::filesystem_space;
+use crate::database::migrations::{LackOfSpace, MigrationError};
 use crate::database::schema::KEY_LIST_MIGRATION;
-use crate::disk_space::filesystem_space;
 
 /// Estimates the size of a slot's entries. An entry has 13 bytes beside its key, and pages are not
 /// quite full. A key of almost 1 KiB spills into a page of its own.
 const SELECT_ENTRY_BYTES: &str = "SELECT total(iif(length(key) < 990, (length(key) + 13) * 1.2, 4700)) \
      FROM records WHERE slot = ?1";
-
-#[derive(Debug, thiserror::Error)]
-#[error(
-    "the list of keys needs {} of free disk space while it is built, but there is only {}",
-    human_bytes(*.needed_bytes), human_bytes(*.free_bytes)
-)]
-pub struct LackOfSpace {
-    needed_bytes: u64,
-    free_bytes: u64,
-}
 
 /// Checks that the disk has room for the list twice: in the write-ahead log, and in the database.
 pub(crate) fn check_space(conn: &Connection) -> Result<(), LackOfSpace> {
@@ -93,6 +83,26 @@ pub(crate) fn open_reader(writer: &Connection) -> rusqlite::Result<Connection> {
     connection::open(Path::new(writer.path().unwrap_or_default()), Role::UnmappedReader)
 }
 
+/// Fills the list that a migration has just added. Without the `seed` of the cluster's tokens, that
+/// is left to the scrub.
+pub(crate) fn fill_in_migration(
+    conn: &Connection,
+    seed: Option<TokenSeed>,
+) -> Result<(), MigrationError> {
+    let Some(seed) = seed else {
+        if conn.prepare("SELECT 1 FROM records")?.exists([])? {
+            Slot::all().try_for_each(|slot| Gap::default().record(conn, slot))?;
+        }
+        return Ok(());
+    };
+
+    let reader = open_reader(conn)?;
+    check_space(&reader)?;
+
+    tracing::info!("upgrading the database, which takes a few seconds per million keys");
+    Ok(fill(conn, &reader, seed)?)
+}
+
 /// Fills the empty list, within the open transaction of `writer`.
 pub(crate) fn fill(
     writer: &Connection,
@@ -118,7 +128,12 @@ pub(crate) fn fill(
     }
     chains.into_iter().try_for_each(|chain| chain.finish(writer))?;
 
-    for (slot, keys) in Slot::all().zip(slots) {
+    for (slot, mut keys) in Slot::all().zip(slots) {
+        keys.read_behind_damaged_page(reader, |key, section| match section.insert(writer, key) {
+            Ok(()) => Ok(()),
+            Err(ListError::BrokenChain) => Gap::of_key(key).record(writer, slot),
+            Err(ListError::Sqlite(error)) => Err(error),
+        })?;
         if let Some(gap) = keys.gap {
             tracing::warn!(%slot, "a record is damaged, so the list of keys may lack its key");
             gap.record(writer, slot)?;
@@ -129,8 +144,8 @@ pub(crate) fn fill(
 
 /// Whether the list's pages pass SQLite's check.
 pub(crate) fn has_intact_pages(conn: &Connection) -> bool {
-    Section::BOTH.into_iter().all(|section| {
-        let check = section_sql!(section, "PRAGMA integrity_check(", ")");
-        conn.query_row(check, [], |row| row.get::<_, String>(0)).is_ok_and(|found| found == "ok")
+    ["live_keys", "deleted_keys", "unlisted_slots"].into_iter().all(|table| {
+        let check = format!("PRAGMA integrity_check({table})");
+        conn.query_row(&check, [], |row| row.get::<_, String>(0)).is_ok_and(|found| found == "ok")
     })
 }

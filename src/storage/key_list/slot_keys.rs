@@ -15,6 +15,7 @@ pub(super) struct SlotKeys<'a> {
     /// `None` once the slot has ended.
     rows: Option<Rows<'a>>,
     last_key: Vec<u8>,
+    has_met_damaged_page: bool,
     /// The keys between the trusted rows on both sides of the damage, if there has been any.
     pub(super) gap: Option<Gap>,
 }
@@ -32,7 +33,8 @@ impl<'a> SlotKeys<'a> {
         slot: Slot,
     ) -> rusqlite::Result<Self> {
         let rows = Some(select.query([slot.0])?);
-        let mut keys = Self { seed, slot, rows, last_key: Vec::new(), gap: None };
+        let mut keys =
+            Self { seed, slot, rows, last_key: Vec::new(), has_met_damaged_page: false, gap: None };
 
         // A row whose slot column is too low hides itself, and may hide the rows before it.
         if unless_damaged(is_previous_row_in_place(conn, seed, slot))? != Some(true) {
@@ -46,6 +48,7 @@ impl<'a> SlotKeys<'a> {
     pub(super) fn next_key(&mut self) -> rusqlite::Result<Option<(Vec<u8>, Section)>> {
         let next = unless_damaged(self.try_next_key())?;
         if next.is_none() {
+            self.has_met_damaged_page = true;
             self.open_gap();
         }
         let Some((key, section)) = next.flatten() else {
@@ -58,6 +61,28 @@ impl<'a> SlotKeys<'a> {
         }
         self.last_key.clone_from(&key);
         Ok(Some((key, section)))
+    }
+
+    /// If a damaged page has ended the slot, visits the keys behind it, and so narrows the gap. They
+    /// can only be reached from the slot's other end.
+    pub(super) fn read_behind_damaged_page(
+        &mut self,
+        conn: &Connection,
+        mut visit: impl FnMut(&[u8], Section) -> rusqlite::Result<()>,
+    ) -> rusqlite::Result<()> {
+        let (true, Some(gap)) = (self.has_met_damaged_page, &mut self.gap) else { return Ok(()) };
+
+        let mut select = conn.prepare(row::SCAN_METADATA_BELOW_SLOT)?;
+        let mut rows = select.query([self.slot.index() as i64 + 1])?;
+        while let Some(row) = unless_damaged(rows.next())?.flatten()
+            && let Some((slot, key)) = placed_key(row, self.seed)
+            && slot == self.slot
+            && key > &self.last_key[..]
+        {
+            visit(key, Section::of_row(row, key)?)?;
+            gap.last_key = Some(key.to_vec());
+        }
+        Ok(())
     }
 
     /// Takes note that a key may be missing between the last one and the next.

@@ -54,9 +54,9 @@ impl HashTreeStore for SqliteStore {
         dropped_row_count(self.mutate(Mutation::Discard { seed, slot, rows }))
     }
 
-    fn check_key_list(&self) -> BoxStream<'static, Result<u64, StoreError>> {
+    fn check_key_list(&self, sole_slots: SlotSet) -> BoxStream<'static, Result<u64, StoreError>> {
         match token_seed(&self.identity.lock()) {
-            Some(seed) => self.check_key_list_in_steps(seed),
+            Some(seed) => self.check_key_list_in_steps(seed, sole_slots),
             None => stream::empty().boxed(),
         }
     }

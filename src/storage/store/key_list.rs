@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use a3_ports::{StoreError, StoreFuture};
-use a3_types::TokenSeed;
+use a3_types::{SlotSet, TokenSeed};
 use futures_util::stream::{self, BoxStream};
 use futures_util::{FutureExt, StreamExt};
 
@@ -20,13 +20,14 @@ impl SqliteStore {
     pub(super) fn check_key_list_in_steps(
         &self,
         seed: TokenSeed,
+        sole_slots: SlotSet,
     ) -> BoxStream<'static, Result<u64, StoreError>> {
         let (pool, writes) = (Arc::clone(&self.read_pool), Arc::clone(&self.write_queue));
         let steps = stream::try_unfold(Some(CheckStep::FIRST), move |step| {
             let (pool, writes) = (Arc::clone(&pool), Arc::clone(&writes));
             async move {
                 let Some(step) = step else { return Ok(None) };
-                run_step(&pool, &writes, seed, step).await.map(Some)
+                run_step(&pool, &writes, seed, sole_slots, step).await.map(Some)
             }
         });
         steps.boxed()
@@ -59,10 +60,11 @@ async fn run_step(
     pool: &ReadPool,
     writes: &Arc<WriteQueue>,
     seed: TokenSeed,
+    sole_slots: SlotSet,
     step: CheckStep,
 ) -> Result<(u64, Option<CheckStep>), StoreError> {
     let findings = pool.read(move |conn, metrics| {
-        let findings = in_snapshot(conn, || step.run(conn, seed));
+        let findings = in_snapshot(conn, || step.run(conn, seed, sole_slots));
         // After a broken link there is no next step, because the list will be rebuilt.
         let findings = metrics.unless_key_list_is_damaged(findings);
         findings.map(Option::unwrap_or_default).map_err(|error| read_error(metrics, error))

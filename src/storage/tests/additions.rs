@@ -90,16 +90,18 @@ fn migration_keeps_a_users_table_whose_name_it_needs() {
     for version in 1..SCHEMA_VERSION {
         let mut conn = database_of_version(version);
         conn.execute_batch(
-            "CREATE TABLE Result_Log (n UNIQUE); INSERT INTO result_log VALUES (7);
+            "CREATE TABLE Live_Keys (n UNIQUE); INSERT INTO live_keys VALUES (7);
+             CREATE TABLE live_keys_renamed (other);
              CREATE VIEW broken AS SELECT * FROM missing;
              CREATE INDEX by_writer ON floors (writer); ANALYZE",
         )
         .unwrap();
 
-        migrate(&mut conn, None).unwrap();
+        migrate(&mut conn, |_| Ok(())).unwrap();
 
         assert_eq!(schema::is_intact(&conn), Ok(true));
-        assert_eq!(conn.query_row("SELECT n FROM result_log_renamed", [], |row| row.get(0)), Ok(7));
+        let select = "SELECT n FROM live_keys_renamed_renamed";
+        assert_eq!(conn.query_row(select, [], |row| row.get(0)), Ok(7));
     }
 }
 
@@ -116,7 +118,8 @@ fn changes_to_our_own_schema_are_damage() {
         let mut conn = database_of_version(SCHEMA_VERSION);
         conn.execute_batch(sql).unwrap();
 
-        let is_accepted = migrate(&mut conn, None).is_ok() && schema::is_intact(&conn).unwrap();
+        let is_accepted =
+            migrate(&mut conn, |_| Ok(())).is_ok() && schema::is_intact(&conn).unwrap();
 
         assert!(!is_accepted, "{sql}");
     }
@@ -155,7 +158,7 @@ fn migration_drops_a_users_index_whose_name_it_needs() {
     conn.execute_batch("CREATE TABLE notes (note); CREATE INDEX result_log ON notes (note)")
         .unwrap();
 
-    migrate(&mut conn, None).unwrap();
+    migrate(&mut conn, |_| Ok(())).unwrap();
 
     assert_eq!(schema::is_intact(&conn), Ok(true));
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::os::unix::fs::FileExt as _;
 
 use a3_ports::HashTreeStore;
-use a3_types::{Direction, KeyRange, ScanRequest, SlotSet};
+use a3_types::{Direction, KeyRange, ScanRequest, Slot, SlotSet};
 use futures_util::{FutureExt, TryStreamExt};
 use rusqlite::Connection;
 
@@ -40,7 +40,11 @@ fn execute(dir: &Path, sql: &str) {
 
 /// Returns how many entries the check has mended.
 pub(super) fn mend(store: &SqliteStore) -> Result<u64, StoreError> {
-    let mended: Vec<u64> = wait_for(store.check_key_list().try_collect().boxed())?;
+    mend_with(store, SlotSet::NONE)
+}
+
+fn mend_with(store: &SqliteStore, sole_slots: SlotSet) -> Result<u64, StoreError> {
+    let mended: Vec<u64> = wait_for(store.check_key_list(sole_slots).try_collect().boxed())?;
     wait_for(store.rebuild_key_list_if_damaged())?;
     Ok(mended.iter().sum())
 }
@@ -229,6 +233,7 @@ fn check_mends_what_a_user_has_deleted() {
     assert_eq!(mend(&store), Ok(0));
 
     execute(dir.path(), "DELETE FROM records WHERE key = CAST('orphan' AS BLOB)");
+    assert_eq!(mend_with(&store, SlotSet::ALL), Ok(0));
     assert_eq!(mend(&store), Ok(1));
     assert_complete(&store);
 
@@ -308,4 +313,42 @@ fn scan_of_one_slot_passes_a_bounded_number_of_other_keys() {
     let range = request.range.rest_at(first.next.unwrap());
     let second = wait_for(store.scan(ScanRequest { range, ..request })).unwrap();
     assert_eq!((first.entries.len(), second.entries.len(), second.next), (0, 1, None));
+}
+
+#[test]
+fn page_that_was_damaged_before_the_migration_leaves_a_gap_only_for_its_rows() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open(dir.path());
+    let is_in_slot = |name: &String| key(name).token(seed()).slot() == Slot(7);
+    let names: Vec<_> = (100_000..).map(name).filter(is_in_slot).take(60).collect();
+    call_all(&*store, names.iter().map(|name| write(name, 1, vec![0; 400])).collect());
+    store.close();
+    execute(dir.path(), &format!("{DOWNGRADE}; VACUUM"));
+
+    let bytes = std::fs::read(dir.path().join("a3.db")).unwrap();
+    let pages = names[25..].iter().map(|name| offsets_of(dir.path(), name)[0] / 4096 * 4096);
+    let leaf = pages.into_iter().find(|page| bytes[*page] == 0x0a).unwrap();
+    flip(dir.path(), leaf * 8 + 2);
+    let store = open(dir.path());
+
+    let scan_for = |name: &String| scan(&store, KeyRange::default().within(&name.clone().into()));
+    for name in [&names[0], &names[59]] {
+        assert_eq!(scan_for(name), Ok(([key(name)].into(), SlotSet::NONE)));
+    }
+    for name in &names {
+        let (keys, doubtful) = scan_for(name).unwrap_or((BTreeSet::new(), SlotSet::ALL));
+        assert!(keys.contains(&key(name)) || doubtful.contains(Slot(7)), "{name}");
+    }
+}
+
+#[test]
+fn damaged_table_of_gaps_is_rebuilt_with_the_list() {
+    let dir = filled_directory();
+    let page = (root_page(dir.path(), "unlisted_slots") as usize - 1) * 4096;
+    let store = open(dir.path());
+    flip(dir.path(), page * 8 + 2);
+
+    mend(&store).unwrap();
+
+    assert_complete(&store);
 }

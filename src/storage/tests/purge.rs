@@ -430,7 +430,8 @@ fn tombstone_list_is_added_to_an_older_database() {
     let conn = rusqlite::Connection::open(dir.path().join("a3.db")).unwrap();
     conn.execute_batch(
         "DROP TABLE tombstones; DROP TABLE results; DROP TABLE tokens; DROP TABLE old_copies; \
-         DROP TABLE result_log; \
+         DROP TABLE result_log; DROP TABLE live_keys; DROP TABLE deleted_keys; \
+         DROP TABLE unlisted_slots; \
          PRAGMA user_version = 5",
     )
     .unwrap();

@@ -546,7 +546,10 @@ fn legacy_copies_are_dropped_unless_newer_than_their_rows() {
     }
 
     old.conn
-        .execute_batch("DROP TABLE old_copies; DROP TABLE result_log; PRAGMA user_version = 8")
+        .execute_batch(
+            "DROP TABLE old_copies; DROP TABLE result_log; DROP TABLE live_keys; \
+             DROP TABLE deleted_keys; DROP TABLE unlisted_slots; PRAGMA user_version = 8",
+        )
         .unwrap();
     drop(old);
 

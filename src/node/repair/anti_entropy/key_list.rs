@@ -1,5 +1,6 @@
 //! Keeps the store's list of keys in step with its records. This needs no other replica.
 
+use a3_protocol::repair::rollback::sole_replica_slots;
 use a3_types::text::pluralize;
 use futures_util::StreamExt;
 use tokio::time::{Instant, sleep};
@@ -11,7 +12,9 @@ use crate::shared::event_log::EventKind;
 impl AntiEntropy {
     /// Compares the list with the records at the pace of a scrub, and mends it.
     pub(super) async fn check_key_list(&self) {
-        let mut steps = self.parts.store.check_key_list();
+        let Some(ring) = self.parts.routing.ring() else { return };
+        let sole_slots = sole_replica_slots(&ring, self.parts.me).into_iter().collect();
+        let mut steps = self.parts.store.check_key_list(sole_slots);
         let mut mended = 0;
         let mut started_at = Instant::now();
         while let Some(step) = steps.next().await {
