@@ -37,7 +37,7 @@ def commands(cluster: Cluster, url: str, weight: int) -> None:
             watch.kill()
     for line in (
         "touch w 1h", "ls --all", "export all.ndjson", "import all.ndjson", "delete w", "delete --prefix a", "where w", "ring", "hints",
-        "events", "health", "convergence", "tombstones", "repair --wait", f"backup {weight}.db", "plan leave n3",
+        "events", "health", "convergence", "tombstones", "repair --wait", f"backup --node {weight}.db", "plan leave n3",
         f"weight n2 {weight} --yes --wait",
     ):  # fmt: skip
         a3(*line.split())

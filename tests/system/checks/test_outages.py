@@ -38,7 +38,7 @@ PREDICTED = {
     "restore before --prefix k/ --overwrite --yes": BACKUPS,
     "health": PLAIN,
 }
-ALWAYS = ["where k/00", "ring", "events", "hints", "tombstones", "health --ready", "backup node.db", "ls --partial"]
+ALWAYS = ["where k/00", "ring", "events", "hints", "tombstones", "health --ready", "backup --node node.db", "ls --partial"]
 # These commands may either succeed or fail.
 OTHERS = ["convergence", "repair --wait", "smoke", "bench --seconds 1 --warmup 0 --connections 2", "health --ok-to-stop n2",
           "import keys.ndjson", "restore before", "merge object {{}}", "delete object", "delete --prefix none/ --yes", "plan join n9",
