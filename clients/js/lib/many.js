@@ -279,6 +279,23 @@ const stateOf = (key, { record, version }) => ({
 });
 
 /**
+ * Reads a key that a listing has reported without its value.
+ * @param {Transport} transport
+ * @param {string} key
+ * @param {Consistency} consistency
+ * @param {SendOptions} [sendOptions]
+ */
+async function readDamaged(transport, key, consistency, sendOptions) {
+  const { entry, version } = await readOne(transport, key, consistency, sendOptions);
+  // A deleted key would have the version of its tombstone.
+  if (!version) {
+    const message = `the record of "${key}" is lost. Write or delete the key`;
+    throw new StoreError(message, 500, "store-damaged");
+  }
+  return entry;
+}
+
+/**
  * @param {Transport} transport
  * @param {string} key
  * @param {Consistency | undefined} consistency
@@ -387,7 +404,7 @@ async function* entries(transport, prefix, options, sendOptions) {
     for (const item of items) {
       const entry =
         rest.entryOfItem(item) ??
-        (await readOne(transport, keyOf(item), consistency, sendOptions)).entry;
+        (await readDamaged(transport, keyOf(item), consistency, sendOptions));
       if (entry) yield entry;
     }
   }

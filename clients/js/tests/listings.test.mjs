@@ -95,3 +95,19 @@ test("a listing asks for an upgrade if the node cannot reverse it", async (t) =>
 
   await assert.rejects(collect(connect(address).keys("", { reverse: true })), /upgrade the nodes first/);
 });
+
+test("a damaged key is left out only if it has been deleted", async (t) => {
+  const address = await serve(t, ({ url }, response) => {
+    const headers = { "Content-Type": "application/json", "X-Request-Id": "1" };
+    const prefix = new URLSearchParams(url.split("?")[1]).get("prefix");
+    if (url.startsWith("/kv/deleted")) headers["A3-Version"] = "0000000000000001-1-0";
+
+    response.writeHead(prefix ? 200 : 404, headers);
+    const page = { items: [{ key: prefix, damaged: true }], next: null };
+    response.end(JSON.stringify(prefix ? page : { code: "no-such-key" }));
+  });
+  const client = connect(address);
+
+  assert.deepEqual(await collect(client.list("deleted")), []);
+  await assert.rejects(collect(client.list("lost")), { code: "store-damaged" });
+});

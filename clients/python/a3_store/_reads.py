@@ -179,10 +179,17 @@ class Listing:
         for item in page["items"]:
             if "value" in item or "value_base64" in item:
                 entries.append(entry_of(item))
-            elif entry := (await read(self.transport, key_of(item), self.level, stop=self.stop))[0]:
-                # The listing omits the value of a corrupt copy, so it was read separately.
+            elif entry := await self._read_damaged(key_of(item)):
                 entries.append(entry)
         return self._take(entries)
+
+    async def _read_damaged(self, key: str) -> Entry | None:
+        """Reads a key that the listing has reported without its value."""
+        entry, version = await read(self.transport, key, self.level, stop=self.stop)
+        if not version:  # A deleted key would have the version of its tombstone.
+            message = f"the record of {key!r} is lost. Write or delete the key"
+            raise StoreError(message, 500, "store-damaged")
+        return entry
 
     def _take(self, results: list[T]) -> list[T]:
         """Returns those of a page's results that are within the limit."""

@@ -2,7 +2,8 @@
 
 import pytest
 
-from a3_store import Store
+from a3_store import Store, StoreError
+from a3_store._reads import Listing
 
 
 def test_listing_starts_after_a_key_and_continues_across_pages(store: Store, key: str) -> None:
@@ -80,3 +81,15 @@ def test_entries_skip_folders_without_counting_them(store: Store, key: str) -> N
 def test_empty_upper_bound_is_not_taken_for_none(store: Store) -> None:
     with pytest.raises(ValueError, match="before must not be empty"):
         store.keys(before="")
+
+
+def test_damaged_key_is_left_out_only_if_it_has_been_deleted(store: Store, key: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def damaged_page(_listing: Listing, _values: str | None) -> dict[str, object]:
+        return {"items": [{"key": key, "damaged": True}]}
+
+    monkeypatch.setattr(Listing, "_page", damaged_page)
+    with pytest.raises(StoreError, match="is lost"):
+        list(store.list(key))
+
+    store.delete(key)
+    assert list(store.list(key)) == []
