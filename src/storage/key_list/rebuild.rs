@@ -45,21 +45,26 @@ pub(crate) fn check_space(conn: &Connection) -> Result<(), LackOfSpace> {
 pub enum Disposal {
     /// Frees its pages. SQLite cannot do that if one of them is malformed.
     Drop,
-    /// Only forgets where its pages are. They stay unused until the file is rewritten.
+    /// Only forgets where its pages are. The file then fails the page check, so this is of use only
+    /// to a node without peers.
     Abandon,
 }
 
 /// Returns the ways to get rid of a damaged list, in the order in which to try them. This reads the
 /// whole database.
-pub(crate) fn safe_disposals(conn: &Connection) -> &'static [Disposal] {
+pub(crate) fn safe_disposals(conn: &Connection, has_peers: bool) -> Vec<Disposal> {
     // If a damaged pointer leads from the list to a page of the records, dropping the list would
     // free that page too. The first row of the result has the findings about pages.
-    match conn.query_row("PRAGMA quick_check(10000)", [], |row| row.get::<_, String>(0)) {
-        Ok(found) if !found.contains("2nd reference to page") => {
-            &[Disposal::Drop, Disposal::Abandon]
-        }
-        _ => &[Disposal::Abandon],
+    let findings = conn.query_row("PRAGMA quick_check(10000)", [], |row| row.get::<_, String>(0));
+
+    let mut disposals = Vec::new();
+    if findings.is_ok_and(|findings| !findings.contains("2nd reference to page")) {
+        disposals.push(Disposal::Drop);
     }
+    if !has_peers {
+        disposals.push(Disposal::Abandon);
+    }
+    disposals
 }
 
 /// Replaces the list with an empty one.

@@ -223,7 +223,7 @@ fn open_checked(
 
     let is_small = bytes > 0 && page_check::is_checked_at_startup(bytes, last_run.running);
     if is_small && let Some(seed) = seed {
-        key_list::check_pages(&engine.conn, seed);
+        key_list::check_pages(&engine.conn, seed, replaceable);
     }
 
     let check_pages = replaceable && is_small;

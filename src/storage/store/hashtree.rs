@@ -62,12 +62,13 @@ impl HashTreeStore for SqliteStore {
     }
 
     fn rebuild_key_list_if_damaged(&self) -> StoreFuture<bool> {
-        if self.status.metrics.is_key_list_damaged()
-            && let Some(seed) = token_seed(&self.identity.lock())
-        {
-            return self.rebuild_key_list(seed);
+        let identity = self.identity.lock();
+        match token_seed(&identity) {
+            Some(seed) if self.status.metrics.is_key_list_damaged() => {
+                self.rebuild_key_list(seed, identity.has_peers())
+            }
+            _ => std::future::ready(Ok(false)).boxed(),
         }
-        std::future::ready(Ok(false)).boxed()
     }
 
     fn quarantine_database(&self, damage: &str) {

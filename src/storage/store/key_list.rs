@@ -33,23 +33,28 @@ impl SqliteStore {
         steps.boxed()
     }
 
-    pub(super) fn rebuild_key_list(&self, seed: TokenSeed) -> StoreFuture<bool> {
-        let checks = Arc::clone(&self.read_pool).read_slow(|conn, _| {
+    pub(super) fn rebuild_key_list(&self, seed: TokenSeed, has_peers: bool) -> StoreFuture<bool> {
+        let checks = Arc::clone(&self.read_pool).read_slow(move |conn, _| {
             rebuild::check_space(conn).map_err(|_| StoreError::DiskFull)?;
-            Ok(rebuild::safe_disposals(conn))
+            Ok(rebuild::safe_disposals(conn, has_peers))
         });
 
         let (writes, status) = (Arc::clone(&self.write_queue), Arc::clone(&self.status));
         async move {
-            let mut result = Ok(false);
-            for &disposal in checks.await? {
-                let rebuild = Mutation::RebuildKeyList(seed, disposal);
-                result = submit_mutation(&writes, rebuild).await.map(|_| true);
-                if !matches!(result, Err(StoreError::Damaged(_))) {
-                    break;
+            for disposal in checks.await? {
+                match submit_mutation(&writes, Mutation::RebuildKeyList(seed, disposal)).await {
+                    Ok(_) => {
+                        status.metrics.on_key_list_rebuilt();
+                        return Ok(true);
+                    }
+                    Err(StoreError::Damaged(_)) => {}
+                    Err(error) => return Err(error),
                 }
             }
-            result.inspect(|_| status.metrics.on_key_list_rebuilt())
+
+            let damage = "the list of keys cannot be replaced";
+            status.stop_for_damage(damage);
+            Err(StoreError::Damaged(damage.into()))
         }
         .boxed()
     }

@@ -352,3 +352,39 @@ fn damaged_table_of_gaps_is_rebuilt_with_the_list() {
 
     assert_complete(&store);
 }
+
+#[test]
+fn keys_are_reported_as_damaged_even_if_all_rows_are_lost() {
+    let dir = filled_directory();
+    execute(dir.path(), "DELETE FROM records");
+
+    assert_complete(&open(dir.path()));
+}
+
+#[test]
+fn member_rebuilds_a_list_that_sqlite_can_drop_and_otherwise_stops() {
+    let origin = filled_directory();
+    let store = open(origin.path());
+    let member = Identity { known_addresses: vec!["127.0.0.1:1".into()], ..store.identity() };
+    wait_for(save(&*store, &member)).unwrap();
+    store.close();
+    execute(origin.path(), "VACUUM");
+    let leaf = first_leaf_of_list(origin.path());
+
+    let fewer_cells = copy_of(origin.path());
+    let file = std::fs::File::options().write(true).open(fewer_cells.path().join("a3.db")).unwrap();
+    file.write_all_at(&[0, 1], leaf as u64 + 3).unwrap();
+    for _ in 0..2 {
+        let store = open(fewer_cells.path());
+        assert_eq!(store.identity().instance, member.instance);
+        assert_complete(&store);
+    }
+
+    let wrong_type = copy_of(origin.path());
+    let store = open(wrong_type.path());
+    flip(wrong_type.path(), leaf * 8 + 2);
+    // A commit from elsewhere makes the writer forget its intact copy of the page.
+    execute(wrong_type.path(), "PRAGMA user_version = 11");
+    assert!(mend(&store).is_err());
+    assert!(store.wait_for_failure().now_or_never().is_some());
+}

@@ -20,7 +20,7 @@ use a3_ports::StoreError;
 use a3_protocol::listing::{ScanPageBuilder, ScanStep};
 use a3_types::limits::SCAN_ROWS_MAX;
 use a3_types::{
-    Direction, Key, KeyRange, NodeNum, RecordInfo, ScanPage, ScanRequest, Slot, TokenSeed,
+    Direction, Key, KeyRange, NodeNum, RecordInfo, ScanPage, ScanRequest, Slot, SlotSet, TokenSeed,
 };
 use bytes::Bytes;
 use rusqlite::{CachedStatement, Connection, Row, params};
@@ -189,7 +189,7 @@ impl<'a> ScanMerge<'a> {
     /// Adds the list of keys to the inputs, and returns whether that leaves out tombstones.
     fn open_key_list(&mut self) -> Result<bool, ListError> {
         // A fallback would otherwise walk through the keys of all its own slots, in vain.
-        if !self.has_records()? {
+        if self.scan.slots != SlotSet::ALL && !self.has_records()? {
             return Ok(false);
         }
 
