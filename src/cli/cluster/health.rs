@@ -163,7 +163,12 @@ fn availability_lines(health: &HealthBody) -> Vec<String> {
     let read_only = without_writes.saturating_sub(*slots_unavailable);
 
     let mut lines = Vec::new();
-    if without_writes == 0 {
+    if without_writes == 0 && health.slots_without_conditions == 0 {
+        lines.push(
+            "works: plain reads and writes of all keys, and also conditional writes and locks"
+                .to_owned(),
+        );
+    } else if without_writes == 0 {
         lines.push("works: plain reads and writes of all keys".to_owned());
     } else if served > 0 {
         lines.push(format!("works: plain reads and writes in {served} of {slots_total} slots"));
@@ -347,6 +352,7 @@ mod tests {
 
         let text = summary(&health("degraded", 256, 0, &[2, 3]), &["b"], false);
         assert!(text.starts_with("degraded: all of zone b is down; n2, n3 are down"), "{text}");
+        assert!(text.contains("and also conditional writes and locks"), "{text}");
 
         let text = summary(&health("unavailable", 0, 86, &[1, 2]), &[], false);
         assert!(text.ends_with("a3 recover --host SURVIVOR"), "{text}");
