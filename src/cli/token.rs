@@ -129,6 +129,9 @@ fn describe_permissions(token: &TokenBody) -> String {
     if token.revoked {
         return "nothing: revoked".to_owned();
     }
+    if let Some(cause) = &token.invalid {
+        return format!("nothing: {cause}");
+    }
 
     let mut permissions = Vec::new();
     for (verb, prefixes) in [("write", &token.write), ("read", &token.read)] {

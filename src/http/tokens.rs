@@ -6,7 +6,7 @@ use a3_node::access::{AccessError, Acknowledgements};
 use a3_node::kv::request::Outcome;
 use a3_protocol::access::{AccessEntries, ListedToken};
 use a3_types::limits::ACCESS_PREFIXES_MAX;
-use a3_types::{AccessToken, AccessTokenId, ClusterId, Grants, Ttl};
+use a3_types::{AccessToken, AccessTokenId, ClusterId, Grants, Ttl, WarningCause};
 use axum::extract::{Path, Request, State};
 use axum::http::StatusCode;
 use axum::{Extension, Json};
@@ -52,7 +52,7 @@ async fn create(
     let (signer, creator) = signer.zip(creator).ok_or_else(no_ca_problem)?;
 
     let access = api.node.access();
-    let token = access.new_token(name, grants, ttl);
+    let token = AccessToken { ca: signer.ca(), ..access.new_token(name, grants, ttl) };
     token.check().map_err(|reason| Problem::new(Code::BadBody, reason))?;
     let token = access
         .add(token, &creator.0)
@@ -84,7 +84,7 @@ async fn list(State(api): Api, _: NoParameters) -> Json<TokensBody> {
     // Hide bogus entries from version 0.2.0, which accepted any text as the ID to revoke.
     let tokens =
         tokens.filter(|(id, entry)| entry.token.is_some() || AccessTokenId::parse(&id.0).is_some());
-    Json(TokensBody { tokens: tokens.map(|(id, token)| token_body(id, token)).collect() })
+    Json(TokensBody { tokens: tokens.map(|(id, token)| token_body(&api, id, token)).collect() })
 }
 
 /// Restore access tokens
@@ -122,7 +122,7 @@ async fn restore(
 
     let result = api.node.access().restore(entries, &creator.0).await;
     let tokens = result.map_err(|error| access_error_problem(&creator, error))?.0.into_iter();
-    Ok(Json(TokensBody { tokens: tokens.map(|(id, token)| token_body(id, token)).collect() }))
+    Ok(Json(TokensBody { tokens: tokens.map(|(id, token)| token_body(&api, id, token)).collect() }))
 }
 
 /// Revoke an access token
@@ -204,9 +204,11 @@ fn to_problem(error: &AccessError) -> Problem {
 }
 
 fn token_body(
+    api: &ApiState,
     AccessTokenId(id): AccessTokenId,
     ListedToken { token, revoked }: ListedToken,
 ) -> TokenBody {
+    let invalid = token.as_ref().and_then(|token| invalidity(api, token));
     let Some(AccessToken { name, created, expires, creator, grants, .. }) = token else {
         return TokenBody { id, revoked, ..TokenBody::default() };
     };
@@ -216,7 +218,27 @@ fn token_body(
     let created_ms = Some(to_ms(created));
     let expires_ms = expires.map(to_ms);
     let created_by = creator.map(|AccessTokenId(id)| id);
-    TokenBody { id, name, read, write, metrics, admin, created_ms, created_by, expires_ms, revoked }
+    TokenBody {
+        id,
+        name,
+        read,
+        write,
+        metrics,
+        admin,
+        created_ms,
+        created_by,
+        expires_ms,
+        revoked,
+        invalid: invalid.map(|cause| cause.as_str().to_owned()),
+    }
+}
+
+/// Returns why this node would refuse the token even if it were not revoked.
+fn invalidity(api: &ApiState, token: &AccessToken) -> Option<WarningCause> {
+    if api.token_signer.as_ref()?.has_retired_ca(token) {
+        return Some(WarningCause::TokenOfRetiredCa);
+    }
+    token.is_expired(api.node.wall_ms()).then_some(WarningCause::TokenExpired)
 }
 
 /// Converts a token's JSON back to a list entry, reversing [`token_body`], and assigns it to
@@ -233,6 +255,7 @@ fn listed_token(
         expires: body.expires_ms.map(|ms| ms / 1000),
         cluster,
         creator: body.created_by.as_deref().and_then(AccessTokenId::parse),
+        ca: None,
         // A revoked token has no permissions left, but `check` requires at least one. Grant
         // `metrics` as a placeholder, which is removed when the token is added to the list.
         grants: Grants { admin, metrics: metrics || revoked, read, write },

@@ -82,6 +82,7 @@ pub const METRIC_TABLES: &[&[Metric]] = &[
     clock::METRICS,
     peers::gossip::METRICS,
     peers::monitor::METRICS,
+    topology::change::monitor::METRICS,
     topology::transfer::METRICS,
     repair::handoff::METRICS,
     repair::anti_entropy::METRICS,
@@ -131,7 +132,8 @@ impl Node {
 
         let coordinator = Coordinator::new(&parts);
         let conditional = ConditionalWrites::new(&parts, &coordinator);
-        let self_report = SelfReport::new(&parts, &coordinator);
+        let access = AccessTokens::new(&parts, access);
+        let self_report = SelfReport::new(&parts, &coordinator, &access);
         let replica = Replica::new(&parts);
         let anti_entropy = AntiEntropy::new(&parts);
         let consensus = TopologyConsensus::new(&parts);
@@ -141,7 +143,6 @@ impl Node {
             move || replica.drain_older_epochs()
         });
         let report = Arc::clone(&self_report);
-        let access = AccessTokens::new(&parts, access);
 
         let node = Arc::new(Self {
             identity: parts.store.identity(),
@@ -192,6 +193,7 @@ impl Node {
         spawn.spawn(Box::pin(Arc::clone(&self.replica).run_redelivery(consensus)));
         spawn.spawn(Box::pin(Arc::clone(&self.change_driver).run()));
         spawn.spawn(Box::pin(peers::monitor::run(self.parts.clone())));
+        spawn.spawn(Box::pin(report::last_backup::save_notes_of_peers(self.parts.clone())));
 
         self.coordinator.start();
         self.watches.start();

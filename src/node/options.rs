@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use a3_types::FeatureLevel;
 use a3_types::memory::MemoryPlan;
+use a3_types::{FeatureLevel, WarningCause};
 
 #[derive(Clone, Debug)]
 pub struct Options {
@@ -45,6 +45,8 @@ pub struct Options {
     pub features_max: Option<FeatureLevel>,
     /// A hash of this node's prefix rules. Members exchange it to detect mismatched configurations.
     pub prefix_rules: u64,
+    /// The warnings about this node's settings and data directory.
+    pub startup_warnings: Vec<WarningCause>,
     pub memory: MemoryPlan,
 }
 
@@ -70,6 +72,7 @@ impl Options {
             drain_time: Duration::ZERO,
             features_max: None,
             prefix_rules: 0,
+            startup_warnings: Vec::new(),
             memory: MemoryPlan::LARGEST,
         }
     }

@@ -19,6 +19,7 @@ use super::shared::missed_slots::MissedSlots;
 use super::shared::routing::Routing;
 use super::shared::throttle::ClientRequestCount;
 use super::shared::topology_events::TopologyEvents;
+use super::shared::warnings::RaisedWarnings;
 
 /// The interfaces through which a node calls its peers, accesses its disk, reads the clock, draws
 /// random numbers and spawns tasks.
@@ -46,6 +47,7 @@ pub struct NodeParts {
     pub health: Arc<PeerHealthTable>,
     pub directory: Arc<MemberDirectory>,
     pub events: Arc<EventLog>,
+    pub warnings: Arc<RaisedWarnings>,
     /// Counts the client requests that this replica has served.
     pub served: Arc<ClientRequestCount>,
 }
@@ -78,6 +80,7 @@ impl NodeParts {
             missed: Arc::default(),
             directory: Arc::default(),
             events,
+            warnings: Arc::default(),
             served: Arc::default(),
         }
     }

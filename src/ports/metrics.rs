@@ -4,8 +4,12 @@
 //! because nothing has happened yet. Labels have few values and never contain a key. Each layer
 //! creates its handles once, when it starts, and not for each request.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
 use ::metrics::Label;
 pub use ::metrics::{Counter, Gauge, Histogram};
+use parking_lot::Mutex;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum MetricKind {
@@ -117,6 +121,45 @@ fn label_combinations(metric: &Metric) -> Vec<Vec<(&'static str, &'static str)>>
     combinations
 }
 
+/// Maximum number of names that get their own series, because a series can never be removed.
+const NAMES_MAX: usize = 64;
+/// The label value that all names after the first [`NAMES_MAX`] share.
+pub const OTHER_NAMES: &str = "(other)";
+
+/// A bounded number of series whose label is a name that users choose.
+pub struct SeriesByName<T> {
+    /// Creates the series for a label value.
+    create: fn(&str) -> T,
+    by_label: Mutex<BTreeMap<String, Arc<T>>>,
+    others: Arc<T>,
+}
+
+impl<T> SeriesByName<T> {
+    pub fn new(create: fn(&str) -> T) -> Self {
+        Self { create, by_label: Mutex::default(), others: Arc::new(create(OTHER_NAMES)) }
+    }
+
+    /// Returns the series for a name. The name must be trusted, or anyone could use up the series.
+    pub fn get(&self, name: &str) -> Arc<T> {
+        let mut by_label = self.by_label.lock();
+        if let Some(series) = by_label.get(name) {
+            return Arc::clone(series);
+        }
+
+        // Replace backslashes and control characters. Otherwise, the metrics exporter could escape
+        // two different names to the same label and print that series twice.
+        let label = name.replace(|c: char| c == '\\' || c.is_control(), "_");
+        if label == OTHER_NAMES || (by_label.len() >= NAMES_MAX && !by_label.contains_key(&label)) {
+            return Arc::clone(&self.others);
+        }
+        Arc::clone(by_label.entry(label).or_insert_with_key(|label| Arc::new((self.create)(label))))
+    }
+
+    pub fn all(&self) -> Vec<Arc<T>> {
+        self.by_label.lock().values().chain([&self.others]).cloned().collect()
+    }
+}
+
 /// The labels whose values are names of nodes.
 const NODE_LABELS: [&str; 2] = ["peer", "target"];
 
@@ -140,6 +183,18 @@ pub fn remove_departed_nodes(text: &str, is_member: impl Fn(&str) -> bool) -> St
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn names_beyond_the_limit_share_their_series() {
+        let series = SeriesByName::new(str::to_owned);
+        assert_eq!(*series.get("a\nb"), "a_b");
+
+        let is_named = |n: &usize| *series.get(&format!("job-{n}")) != OTHER_NAMES;
+        assert_eq!((0..1000).filter(is_named).count(), NAMES_MAX - 1);
+        assert!(is_named(&0));
+        assert_eq!(*series.get("a\\b"), "a_b");
+        assert_eq!(series.all().len(), NAMES_MAX + 1);
+    }
 
     #[test]
     fn series_for_departed_members_are_removed() {

@@ -131,6 +131,25 @@ struct HealthBody {
     if_lost: Option<String>,
     /// The members that are reachable but degraded.
     sick: Vec<DegradationBody>,
+    /// Problems that stop an application or weaken a promise, but do not affect `status`. Warnings
+    /// about access tokens require the `admin` permission. Omitted if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    warnings: Vec<WarningBody>,
+}
+
+/// A problem that needs an operator's attention.
+#[schema(as = Warning)]
+struct WarningBody {
+    /// The cause, as in the metrics `a3_node_warning` and `a3_token_warning`.
+    #[schema(example = "crashes")]
+    cause: String,
+    /// The members that raise the warning.
+    nodes: Vec<NodeName>,
+    /// A human-readable description.
+    text: String,
+    /// The page of the manual that explains what to do.
+    #[schema(example = "docs/runbooks/node-down.md")]
+    runbook: String,
 }
 
 /// One reason why a member is degraded.

@@ -40,6 +40,10 @@ struct TokenBody {
     expires_ms: Option<u64>,
     /// Whether the token was revoked.
     revoked: bool,
+    /// Present if the token has stopped working for another reason: it has `expired`, or it was
+    /// signed by a `retired-ca`.
+    #[serde(default, skip_serializing_if = "Option::is_none")] #[schema(nullable = false)]
+    invalid: Option<String>,
 }
 
 /// A new access token.

@@ -139,11 +139,14 @@ impl ClusterCa {
 
         let keys = PrivateKeyDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>();
         let keys = keys.map_err(CaError::damaged)?;
-        let token_signer = TokenSigner::new(keys.iter().map(PrivateKeyDer::secret_der));
+        let ids_and_keys = keys
+            .iter()
+            .filter_map(|key| Some((fingerprint(&KeyPair::try_from(key).ok()?), key.secret_der())));
+        let ca_ids = ids_and_keys.clone().map(|(id, _)| id).collect();
+        let token_signer = TokenSigner::new(ids_and_keys);
 
         let key = keys.first().ok_or(CaError::NoKey)?;
         let key = KeyPair::try_from(key).map_err(CaError::damaged)?;
-        let ca_ids = keys.iter().flat_map(KeyPair::try_from).map(|key| fingerprint(&key)).collect();
         let id = fingerprint(&key);
 
         let ca = Self {

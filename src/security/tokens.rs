@@ -19,17 +19,34 @@ const DERIVATION_LABEL: &[u8] = b"a3.store access tokens";
 #[derive(Clone, Debug)]
 pub struct TokenSigner {
     /// One key per CA. New tokens are signed with the first.
-    keys: Vec<hmac::Key>,
+    keys: Vec<SigningKey>,
+}
+
+#[derive(Clone, Debug)]
+struct SigningKey {
+    /// The ID of the CA from which the key is derived.
+    ca: String,
+    key: hmac::Key,
 }
 
 impl TokenSigner {
-    /// Derives the signing keys from the CAs' private keys.
-    pub(super) fn new<'a>(private_keys: impl Iterator<Item = &'a [u8]>) -> Self {
-        let key = |private: &[u8]| {
+    /// Derives the signing keys from the CAs' IDs and private keys.
+    pub(super) fn new<'a>(cas: impl Iterator<Item = (String, &'a [u8])>) -> Self {
+        let key = |(ca, private): (String, &[u8])| {
             let derived = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, private), DERIVATION_LABEL);
-            hmac::Key::new(hmac::HMAC_SHA256, derived.as_ref())
+            SigningKey { ca, key: hmac::Key::new(hmac::HMAC_SHA256, derived.as_ref()) }
         };
-        Self { keys: private_keys.map(key).collect() }
+        Self { keys: cas.map(key).collect() }
+    }
+
+    /// Returns the ID of the CA with which new tokens are signed.
+    pub(crate) fn ca(&self) -> Option<String> {
+        self.keys.first().map(|key| key.ca.clone())
+    }
+
+    /// Whether the token is known to be signed by a CA that this node no longer trusts.
+    pub(crate) fn has_retired_ca(&self, token: &AccessToken) -> bool {
+        token.ca.as_ref().is_some_and(|ca| self.keys.iter().all(|key| key.ca != *ca))
     }
 
     /// Encodes and signs a token, returning the string that clients send.
@@ -37,7 +54,7 @@ impl TokenSigner {
         // Serialization cannot fail, because the claims are only strings, numbers and lists.
         let claims = serde_json::to_vec(token).unwrap_or_default();
         let mut text = format!("{JWT_HEADER}.{}", URL_SAFE_NO_PAD.encode(claims));
-        if let Some(key) = self.keys.first() {
+        if let Some(SigningKey { key, .. }) = self.keys.first() {
             let signature = hmac::sign(key, text.as_bytes());
             text = format!("{text}.{}", URL_SAFE_NO_PAD.encode(signature));
         }
@@ -46,10 +63,11 @@ impl TokenSigner {
 
     /// Verifies and decodes a token. Returns `None` unless one of the cluster's CAs signed it.
     pub fn verify(&self, text: &str) -> Option<AccessToken> {
-        self.find_signing_key(text)?;
+        let ca = Some(self.find_signing_key(text)?.ca.clone());
 
         let (payload, _signature) = text.rsplit_once('.')?;
-        decode_claims(payload.strip_prefix(JWT_HEADER)?.strip_prefix('.')?)
+        let claims = decode_claims(payload.strip_prefix(JWT_HEADER)?.strip_prefix('.')?)?;
+        Some(AccessToken { ca, ..claims })
     }
 
     /// Returns a signer that uses only the CA that signed this token.
@@ -57,10 +75,10 @@ impl TokenSigner {
         Some(Self { keys: vec![self.find_signing_key(text)?.clone()] })
     }
 
-    fn find_signing_key(&self, text: &str) -> Option<&hmac::Key> {
+    fn find_signing_key(&self, text: &str) -> Option<&SigningKey> {
         let (payload, signature) = text.rsplit_once('.')?;
         let signature = URL_SAFE_NO_PAD.decode(signature).ok()?;
-        self.keys.iter().find(|key| hmac::verify(key, payload.as_bytes(), &signature).is_ok())
+        self.keys.iter().find(|key| hmac::verify(&key.key, payload.as_bytes(), &signature).is_ok())
     }
 
     /// Decodes a token's claims without verifying its signature.
@@ -92,21 +110,24 @@ mod tests {
             expires: Some(1_800_000_060),
             cluster: Some(AccessToken::ANY_CLUSTER),
             creator: None,
+            ca: None,
             grants: Grants { write: vec!["orders/".into()], ..Grants::default() },
         }
     }
 
     #[test]
     fn only_unchanged_tokens_of_known_cas_are_accepted() {
-        let ours: &[u8] = b"our key";
-        let theirs: &[u8] = b"their key";
-        let signer = TokenSigner::new([ours].into_iter());
-        let other = TokenSigner::new([theirs].into_iter());
+        let signer_with =
+            |cas: &[&str]| TokenSigner::new(cas.iter().map(|ca| ((*ca).to_owned(), ca.as_bytes())));
+        let (signer, other) = (signer_with(&["ours"]), signer_with(&["theirs"]));
+        let verified = AccessToken { ca: Some("ours".into()), ..token() };
 
         let text = signer.sign(&token());
-        assert_eq!(signer.verify(&text), Some(token()));
+        assert_eq!(signer.verify(&text), Some(verified.clone()));
+        assert!(other.has_retired_ca(&verified) && !signer.has_retired_ca(&verified));
+        assert!(!other.has_retired_ca(&token()));
         assert_eq!(other.verify(&text), None);
-        assert_eq!(TokenSigner::new([theirs, ours].into_iter()).verify(&text), Some(token()));
+        assert_eq!(signer_with(&["theirs", "ours"]).verify(&text), Some(verified));
 
         for at in 0..text.len() {
             let mut changed = text.clone().into_bytes();

@@ -13,6 +13,7 @@ use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 use rustix::fs::statvfs;
 
 use super::ServeError;
+use super::warning_gauges::WarningGauges;
 use crate::{http, mesh};
 
 /// The interval at which gauges are read and the metrics recorder does its upkeep.
@@ -42,6 +43,8 @@ metrics::table! {
     STORE_WAL: Gauge = "a3_store_wal_bytes", "Size of the write-ahead log, in bytes.";
     STORE_DISK_FREE: Gauge = "a3_store_disk_free_bytes",
         "Free disk space in the data directory, in bytes.";
+    CLOCK: Gauge = "a3_clock_time_seconds",
+        "Unix time on this node's clock. Subtract a timestamp of the node from it to get an age.";
     LOG_DROPPED: Counter = "a3_log_lines_dropped_total",
         "Number of log lines dropped because stderr was blocked or not writable.";
     BUILD: Gauge = "a3_build_info",
@@ -50,7 +53,7 @@ metrics::table! {
 
 /// The metric definitions from every layer.
 const METRIC_DEFINITIONS: [&[&[Metric]]; 5] = [
-    &[METRICS, super::security::METRICS],
+    &[METRICS, super::security::METRICS, super::warning_gauges::METRICS],
     http::METRIC_TABLES,
     a3_node::METRIC_TABLES,
     mesh::METRIC_TABLES,
@@ -81,6 +84,7 @@ pub(super) fn install() -> Result<PrometheusHandle, ServeError> {
 
 pub(super) fn metrics_renderer(recorder: PrometheusHandle, node: Arc<Node>) -> http::RenderMetrics {
     Arc::new(move || {
+        metrics::gauge(CLOCK, &[]).set(node.wall_ms() as f64 / 1000.0);
         let text = recorder.render();
         let Some(cluster) = node.cluster() else { return text };
         let members: Vec<String> = cluster.members.iter().map(|m| m.node.to_string()).collect();
@@ -97,6 +101,7 @@ pub(super) async fn run_upkeep(
     data_dir: PathBuf,
 ) {
     let gauges = NodeGauges::new();
+    let warnings = WarningGauges::new();
     let process = metrics_process::Collector::default();
     process.describe();
 
@@ -105,6 +110,7 @@ pub(super) async fn run_upkeep(
     loop {
         tick.tick().await;
         gauges.sample(&node, &store);
+        warnings.sample(&node);
         if let Ok(disk) = statvfs(&data_dir) {
             gauges.disk_free.set(disk.f_bavail as f64 * disk.f_frsize as f64);
         }

@@ -37,6 +37,7 @@ mod rejoin;
 mod security;
 #[cfg(feature = "otlp")]
 mod traces;
+mod warning_gauges;
 
 use std::io;
 use std::net::SocketAddr;
@@ -113,7 +114,7 @@ pub async fn serve(config: Config, dev: Option<DevHooks>) -> Result<ShutdownReas
         entropy: Arc::clone(&entropy),
         spawn: Arc::clone(&spawn),
     };
-    let node = Node::start(node_options(&config, memory), ports).await?;
+    let node = Node::start(node_options(&config, memory, &store), ports).await?;
     let handler = dev.wrap_handler(node.clone());
     peers.bind(Arc::downgrade(&handler));
     security.start_tasks(&config, &node, &*spawn);

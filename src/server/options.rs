@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use a3_ports::NodeStateStore;
 use a3_storage::SqliteStore;
-use a3_types::FeatureLevel;
 use a3_types::limits::RESULT_RETENTION_MS;
 use a3_types::memory::MemoryPlan;
+use a3_types::{FeatureLevel, WarningCause};
 
 use super::ServeError;
 use super::security::{self, SecurityFiles};
@@ -35,7 +35,11 @@ pub(super) fn storage_options(config: &Config, memory: MemoryPlan) -> a3_storage
     }
 }
 
-pub(super) fn node_options(config: &Config, memory: MemoryPlan) -> a3_node::Options {
+pub(super) fn node_options(
+    config: &Config,
+    memory: MemoryPlan,
+    store: &SqliteStore,
+) -> a3_node::Options {
     a3_node::Options {
         seeds: config.seeds.clone(),
         cluster_size: config.cluster_size,
@@ -55,8 +59,21 @@ pub(super) fn node_options(config: &Config, memory: MemoryPlan) -> a3_node::Opti
         features: FeatureLevel::SUPPORTED,
         features_max: config.features_max,
         prefix_rules: config.prefix_rules_hash(),
+        startup_warnings: [store.startup_warnings(), &weakening_settings(config)].concat(),
         memory,
     }
+}
+
+/// Returns a warning for each setting that weakens a promise. A cluster without a CA makes no
+/// promise about who can access it.
+fn weakening_settings(config: &Config) -> Vec<WarningCause> {
+    let is_secured = config.cluster_ca.is_some();
+    let settings = [
+        (WarningCause::HttpInsecure, is_secured && config.http_insecure),
+        (WarningCause::MeshInsecure, is_secured && config.mesh_insecure),
+        (WarningCause::DurabilityNormal, config.durability == Durability::Normal),
+    ];
+    settings.into_iter().filter_map(|(cause, is_set)| is_set.then_some(cause)).collect()
 }
 
 pub(super) fn mesh_options(

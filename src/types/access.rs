@@ -56,6 +56,9 @@ pub struct AccessToken {
     /// The token that created this one, or `None` if the CLI created it using the CA.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub creator: Option<AccessTokenId>,
+    /// The ID of the CA that signed the token. `None` if no node has verified the token since 0.13.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ca: Option<String>,
     #[serde(flatten)]
     pub grants: Grants,
 }
@@ -107,6 +110,7 @@ impl AccessToken {
             expires: Some(now_s + CLI_TOKEN_LIFETIME_S),
             cluster: None,
             creator: None,
+            ca: None,
             grants: Grants { admin: true, ..Grants::default() },
         }
     }

@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::id::{ClusterId, InstanceId, NodeNum};
 use super::key::Slot;
+use super::warning::BackupNote;
 
 /// An upper bound on how many times a node can restart without advancing its disk mark.
 const RESTARTS_PER_DISK_MARK_MAX: u64 = 1_000_000;
@@ -43,6 +44,9 @@ pub struct Identity {
     /// Set if the disk was rolled back, which the next startup must handle.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub renewal: Option<Renewal>,
+    /// The latest backup of the cluster that this node has heard of.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_backup: Option<BackupNote>,
 }
 
 /// How the next startup recovers from a disk that was rolled back.
@@ -85,6 +89,7 @@ impl Identity {
             unconfirmed_mark: None,
             awaits_member: false,
             renewal: None,
+            last_backup: None,
         }
     }
 

@@ -23,6 +23,7 @@ mod topology;
 pub mod trace;
 pub mod units;
 mod version;
+mod warning;
 mod write;
 
 pub use access::{AccessToken, AccessTokenId, Grants};
@@ -65,6 +66,7 @@ pub use topology::{
 };
 pub use trace::{Trace, TraceStep, TraceStepKind};
 pub use version::{Ballot, Hlc, HybridClock, Version, VersionParseError};
+pub use warning::{BackupNote, Warning, WarningCause, Warnings};
 pub use write::merge::{MergePatch, MergePatchError};
 pub use write::update::{Addition, Update, UpdateError, read_counter};
 pub use write::{Edit, NewContent, Ttl};

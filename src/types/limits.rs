@@ -26,7 +26,9 @@ pub const MEMBERS_MAX: usize = 256;
 /// Maximum number of copies of a key.
 pub const REPLICATION_FACTOR_MAX: usize = 16;
 /// Longest name of an access token, in bytes.
-pub(crate) const ACCESS_TOKEN_NAME_BYTES_MAX: usize = 64;
+pub const ACCESS_TOKEN_NAME_BYTES_MAX: usize = 64;
+/// Maximum number of access tokens about which one node warns at a time.
+pub const WARNED_TOKENS_MAX: usize = 64;
 /// Maximum number of prefixes per access token.
 pub const ACCESS_PREFIXES_MAX: usize = 32;
 /// Maximum number of unrevoked access tokens in a cluster.

@@ -31,7 +31,7 @@ pub(crate) fn token(name: &str, grants: Grants) -> AccessToken {
     let id = AccessTokenId(name.to_owned());
     let name = name.to_owned();
     let cluster = Some(AccessToken::ANY_CLUSTER);
-    AccessToken { id, name, created: 0, expires: None, cluster, creator: None, grants }
+    AccessToken { id, name, created: 0, expires: None, cluster, creator: None, ca: None, grants }
 }
 
 pub(crate) fn admin() -> Grants {
@@ -143,6 +143,8 @@ async fn weak_token_gets_only_what_it_permits() {
     let other = holder("other", limited("catalog/", "stock/"));
     let admin_operations = [
         "createBackup",
+        "recordBackup",
+        "forgetBackups",
         "repair",
         "planChange",
         "leaveCluster",

@@ -3,13 +3,14 @@
 use a3_node::report::{
     ClusterHealth, ClusterView, HealthView, HintsView, MemberView, PlacementView, RingView,
 };
+use a3_protocol::topology::bootstrap::format_nodes;
 use a3_protocol::topology::spread::MemberShare;
-use a3_types::{Degradation, NodeNum, Slot, Topology};
+use a3_types::{Degradation, NodeNum, Slot, Topology, Warning};
 
 use super::change::change_kind;
 use crate::rest::cluster::{
     ClusterBody, DegradationBody, HealthBody, HintTargetBody, HintsBody, MemberBody, PlacementBody,
-    RingBody, RingChangeBody, ShareBody, SlotBody,
+    RingBody, RingChangeBody, ShareBody, SlotBody, WarningBody,
 };
 use crate::rest::states::HealthStatus;
 use crate::rest::{encode_key, node_names};
@@ -94,7 +95,17 @@ impl From<HealthView> for HealthBody {
             members_down: node_names(&view.members_down),
             members_not_ready: node_names(&view.members_not_ready),
             hints_pending: view.hints_pending,
+            warnings: Vec::new(),
         }
+    }
+}
+
+pub(super) fn warning_body(warning: &Warning, nodes: &[NodeNum]) -> WarningBody {
+    WarningBody {
+        cause: warning.cause.as_str().to_owned(),
+        nodes: node_names(nodes),
+        text: warning.describe(&format_nodes(nodes)),
+        runbook: warning.cause.runbook().to_owned(),
     }
 }
 

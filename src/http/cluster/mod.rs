@@ -4,6 +4,7 @@ pub(super) mod change;
 pub(super) mod convergence;
 mod documents;
 pub(super) mod events;
+mod last_backup;
 pub(super) mod operations;
 pub(super) mod tombstones;
 
@@ -37,6 +38,7 @@ pub(super) fn routes() -> OpenApiRouter<Arc<ApiState>> {
         .routes(routes!(ring))
         .routes(routes!(placement))
         .routes(routes!(hints))
+        .merge(last_backup::routes())
 }
 
 /// The error to return while the node has not joined a cluster.
@@ -74,8 +76,21 @@ async fn cluster(State(api): Api, _: NoParameters) -> Result<Json<ClusterBody>, 
         body = HealthBody
     )),
 )]
-async fn health(State(api): Api, _: NoParameters) -> Result<Json<HealthBody>, Problem> {
-    api.node.confirmed_health().await.map(|view| Json(view.into())).ok_or_else(no_cluster_problem)
+async fn health(
+    State(api): Api,
+    _: NoParameters,
+    request: Parts,
+) -> Result<Json<HealthBody>, Problem> {
+    let view = api.node.confirmed_health().await.ok_or_else(no_cluster_problem)?;
+
+    // An application must not learn the names of other applications' tokens.
+    let may_see_tokens = TokenHolder::from_extensions(&request.extensions)
+        .is_some_and(|holder| holder.0.grants.admin);
+    let mut warnings = api.node.warnings();
+    warnings.retain(|warning, _| may_see_tokens || warning.token.is_none());
+
+    let warnings = warnings.iter().map(|(warning, nodes)| documents::warning_body(warning, nodes));
+    Ok(Json(HealthBody { warnings: warnings.collect(), ..view.into() }))
 }
 
 /// Get the ring

@@ -418,7 +418,7 @@ mod tests {
                 assert_eq!(operation["tags"].as_array().unwrap().len(), 1, "{endpoint}");
 
                 let success = |status: &&str| operation["responses"][status].is_object();
-                assert!(["200", "201", "202"].iter().any(success), "{endpoint}: no success");
+                assert!(["200", "201", "202", "204"].iter().any(success), "{endpoint}: no success");
                 for status in ["400", "500", "503"] {
                     assert!(
                         response(&api, operation, status)["description"].is_string(),

@@ -354,6 +354,7 @@ mod tests {
             expires: None,
             cluster: None,
             creator: None,
+            ca: None,
             grants: Grants { admin: true, ..Grants::default() },
         };
         let admin = Requester { token_holder: Some(TokenHolder(Arc::new(token))), ..at(1) };

@@ -12,11 +12,11 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use a3_node::Node;
-use a3_ports::metrics::{self, Counter};
+use a3_ports::metrics::{self, Counter, SeriesByName};
 use a3_protocol::access::TokenRejection;
-use a3_types::{AccessToken, Grants};
+use a3_types::{AccessToken, Grants, WarningCause};
 use axum::body::{Body, HttpBody};
-use axum::http::{Method, Request};
+use axum::http::{Method, Request, StatusCode};
 use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
@@ -27,7 +27,7 @@ use ring::digest::{SHA256, digest};
 
 use super::credentials::extract_token;
 use super::sites::{is_browser, is_safe_method};
-use super::token_usage::{TokenCounters, TokenUsage};
+use super::token_usage::TokenCounters;
 use crate::http::problem::{Code, Problem};
 use crate::http::request::key::{key_bytes, raw_key};
 use crate::http::request::parameter::PREFIX;
@@ -143,7 +143,8 @@ pub(in crate::http) struct AccessCheck {
     /// Whether requests without a token are allowed, too.
     is_token_optional: bool,
     requests_without_token: Counter,
-    usage: TokenUsage,
+    /// The counters of each token name. Only tokens that the cluster has issued may get here.
+    usage: SeriesByName<TokenCounters>,
     /// Caches signature checks. It is keyed by the token's SHA-256, because comparing the secret
     /// itself would allow a timing attack.
     verified_tokens: Mutex<BTreeMap<Vec<u8>, Arc<AccessToken>>>,
@@ -161,7 +162,7 @@ impl AccessCheck {
             node,
             is_token_optional,
             requests_without_token: without_token,
-            usage: TokenUsage::new(),
+            usage: SeriesByName::new(TokenCounters::new),
             verified_tokens: Mutex::default(),
         }
     }
@@ -208,11 +209,7 @@ impl AccessCheck {
         }
 
         let token = match extract_token(request)? {
-            Some(text) => self.verify(&text).ok_or_else(|| {
-                Problem::invalid_token(
-                    "the access token was not issued by this cluster, or is incomplete",
-                )
-            })?,
+            Some(text) => self.verify(&text).ok_or_else(|| self.refuse_unverified(&text))?,
             // `/tokens` always requires a token. Otherwise, anyone could create one now and keep
             // their access after tokens become mandatory.
             None if self.is_token_optional && !uri.path().starts_with("/tokens") => {
@@ -223,7 +220,10 @@ impl AccessCheck {
         };
 
         let holder = holder.insert(TokenHolder(token));
-        self.node.access().check(&holder.0).map_err(|reason| holder.rejection_problem(reason))?;
+        self.node
+            .access()
+            .check(&holder.0)
+            .map_err(|reason| self.refuse_verified(holder, reason))?;
         if !permission.is_granted(&holder.0.grants) {
             return Err(not_allowed_problem(&holder.0, permission.action()));
         }
@@ -234,11 +234,38 @@ impl AccessCheck {
                 body: std::mem::take(request.body_mut()),
                 node: Arc::clone(&self.node),
                 token_holder: holder.clone(),
-                counters: self.usage.counters_for(&holder.0.name),
+                counters: self.usage.get(&holder.0.name),
             };
             *request.body_mut() = Body::new(body);
         }
         Ok(())
+    }
+
+    fn refuse_verified(&self, holder: &TokenHolder, reason: TokenRejection) -> Problem {
+        if let Some(cause) = reason.warning_cause() {
+            self.record_refusal(&holder.0, cause);
+        }
+        holder.rejection_problem(reason)
+    }
+
+    /// Refuses a token whose signature is invalid. Its claims may be forged, so the refusal counts
+    /// only if the list has a token with this ID whose signature can no longer be verified.
+    fn refuse_unverified(&self, text: &str) -> Problem {
+        let claims = TokenSigner::unverified_claims(text);
+        let listed = claims.and_then(|claims| self.node.access().find_unrevoked(&claims.id));
+        let Some(token) = listed.filter(|token| self.signer.has_retired_ca(token)) else {
+            return Problem::invalid_token(
+                "the access token was not issued by this cluster, or is incomplete",
+            );
+        };
+
+        self.record_refusal(&token, WarningCause::TokenOfRetiredCa);
+        Problem::invalid_token("the access token was signed by a CA that is no longer trusted")
+    }
+
+    fn record_refusal(&self, token: &AccessToken, cause: WarningCause) {
+        self.usage.get(&token.name).refusals.increment(1);
+        self.node.access().record_use(token, Some(cause));
     }
 
     /// Adds the request and the size of its response to the token's usage metrics.
@@ -248,7 +275,15 @@ impl AccessCheck {
         method: &Method,
         response: Response,
     ) -> Response {
-        let counters = self.usage.counters_for(&holder.0.name);
+        // Only the response tells whether the token had the permission, because some handlers check
+        // that for each key. `check_token` has recorded all other refusals.
+        if is_forbidden(&response) {
+            self.record_refusal(&holder.0, WarningCause::TokenNotAllowed);
+        } else if response.status() != StatusCode::UNAUTHORIZED {
+            self.node.access().record_use(&holder.0, None);
+        }
+
+        let counters = self.usage.get(&holder.0.name);
         counters.requests.increment(1);
         if *method == Method::HEAD {
             return response;
@@ -351,6 +386,12 @@ impl HttpBody for TokenCheckedBody {
 /// token lacked permission.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::http) struct PartlyForbiddenBatch;
+
+/// Whether the request, or a part of it, was denied for lack of permission.
+pub(super) fn is_forbidden(response: &Response) -> bool {
+    response.status() == StatusCode::FORBIDDEN
+        || response.extensions().get::<PartlyForbiddenBatch>().is_some()
+}
 
 /// Marks the response to a request that has asked to wait, which is excluded from latency metrics.
 #[derive(Clone, Copy, Debug)]

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use tracing::level_filters::LevelFilter;
 use tracing::{debug, info};
 
-use super::access::{PartlyForbiddenBatch, prefix_from_query};
+use super::access::{is_forbidden, prefix_from_query};
 use super::sites::is_safe_method;
 use crate::http::options::URI_BYTES_MAX;
 use crate::http::request::sender::{ConnectionAddresses, TokenHolder};
@@ -55,8 +55,8 @@ pub(super) struct AuditedRequest<'a> {
 
 impl AuditedRequest<'_> {
     pub(super) fn record_response(&mut self, response: &mut Response) {
-        let is_refused = response.extensions().get::<PartlyForbiddenBatch>().is_some();
-        self.status = Some(if is_refused { StatusCode::FORBIDDEN } else { response.status() });
+        self.status =
+            Some(if is_forbidden(response) { StatusCode::FORBIDDEN } else { response.status() });
         self.token_change = response.extensions_mut().remove();
     }
 

@@ -1,28 +1,24 @@
-//! Counts requests and bytes per access token name.
+//! Counts requests, refusals and bytes per access token name.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
-
-use a3_ports::metrics::{self, Counter, DIRECTIONS};
-use parking_lot::Mutex;
-
-/// Maximum number of names that get their own time series, because a series can never be removed.
-const TOKEN_NAMES_MAX: usize = 64;
-/// The label shared by all token names after the first [`TOKEN_NAMES_MAX`].
-const OVERFLOW_LABEL: &str = "(other)";
+use a3_ports::metrics::{self, Counter, DIRECTIONS, OTHER_NAMES};
 
 metrics::table! {
     REQUESTS: Counter = "a3_token_requests_total",
         "Number of authenticated requests, by token name. The first 64 names get their own \
          series, and the rest are grouped under `(other)`.",
-        token: &[OVERFLOW_LABEL];
+        token: &[OTHER_NAMES];
+    REFUSALS: Counter = "a3_token_refusals_total",
+        "Number of requests refused because their token is no longer valid or lacks the \
+         permission, by token name. Tokens that the cluster never issued are not counted.",
+        token: &[OTHER_NAMES];
     BYTES: Counter = "a3_token_bytes_total",
         "Size of request and response bodies in bytes, by token name.",
-        token: &[OVERFLOW_LABEL], direction: DIRECTIONS;
+        token: &[OTHER_NAMES], direction: DIRECTIONS;
 }
 
 pub(super) struct TokenCounters {
     pub(super) requests: Counter,
+    pub(super) refusals: Counter,
     /// Bytes received in request bodies.
     pub(super) bytes_received: Counter,
     /// Bytes sent in response bodies.
@@ -30,54 +26,14 @@ pub(super) struct TokenCounters {
 }
 
 impl TokenCounters {
-    fn new(name: &str) -> Arc<Self> {
-        // Replace backslashes and control characters. Otherwise, the metrics exporter could escape
-        // two different names to the same label and print that series twice.
-        let label = name.replace(|c: char| c == '\\' || c.is_control(), "_");
-        let token = ("token", label.as_str());
-
+    pub(super) fn new(name: &str) -> Self {
+        let token = ("token", name);
         let bytes = |direction| metrics::counter(BYTES, &[token, ("direction", direction)]);
-        let requests = metrics::counter(REQUESTS, &[token]);
-        Arc::new(Self { requests, bytes_received: bytes("received"), bytes_sent: bytes("sent") })
-    }
-}
-
-pub(super) struct TokenUsage {
-    by_name: Mutex<BTreeMap<String, Arc<TokenCounters>>>,
-    overflow_counters: Arc<TokenCounters>,
-}
-
-impl TokenUsage {
-    pub(super) fn new() -> Self {
-        Self { by_name: Mutex::default(), overflow_counters: TokenCounters::new(OVERFLOW_LABEL) }
-    }
-
-    /// Returns the counters for a token name. The token must already be verified, or anyone could
-    /// create time series.
-    pub(super) fn counters_for(&self, name: &str) -> Arc<TokenCounters> {
-        let mut by_name = self.by_name.lock();
-        if let Some(counters) = by_name.get(name) {
-            return Arc::clone(counters);
+        Self {
+            requests: metrics::counter(REQUESTS, &[token]),
+            refusals: metrics::counter(REFUSALS, &[token]),
+            bytes_received: bytes("received"),
+            bytes_sent: bytes("sent"),
         }
-
-        if by_name.len() >= TOKEN_NAMES_MAX {
-            return Arc::clone(&self.overflow_counters);
-        }
-        Arc::clone(by_name.entry(name.to_owned()).or_insert_with(|| TokenCounters::new(name)))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn names_beyond_the_limit_share_their_counters() {
-        let usage = TokenUsage::new();
-        let is_named = |n: &usize| {
-            !Arc::ptr_eq(&usage.counters_for(&format!("job-{n}")), &usage.overflow_counters)
-        };
-        assert_eq!((0..1000).filter(is_named).count(), TOKEN_NAMES_MAX);
-        assert!(is_named(&0));
     }
 }

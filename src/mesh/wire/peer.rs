@@ -2,11 +2,12 @@
 
 use a3_ports::{Announcement, InfoVersion, NodeInfo, NodeState, PeerReply, PeerRequest};
 use a3_types::limits::{
-    ADDRESS_BYTES_MAX, GOSSIP_PACKET_BYTES_MAX, MEMBERS_MAX, WEIGHT_MAX, ZONE_BYTES_MAX,
+    ACCESS_TOKEN_NAME_BYTES_MAX, ADDRESS_BYTES_MAX, GOSSIP_PACKET_BYTES_MAX, MEMBERS_MAX,
+    WARNED_TOKENS_MAX, WEIGHT_MAX, ZONE_BYTES_MAX,
 };
 use a3_types::{
-    CatchUpStatus, Degradation, DiskReport, Epoch, HealthReport, Hlc, InstanceId, NodeNum,
-    PeerRoundTrip, Slot,
+    BackupNote, CatchUpStatus, Degradation, DiskReport, Epoch, HealthReport, Hlc, InstanceId,
+    NodeNum, PeerRoundTrip, Slot, Warning, WarningCause, Warnings,
 };
 
 use super::Malformed;
@@ -18,6 +19,8 @@ use super::value::{
 
 /// Maximum length of a node's version string, in bytes.
 const VERSION_STRING_BYTES_MAX: usize = 64;
+/// Maximum number of warnings in a status report, which leaves room for new causes.
+const WARNINGS_MAX: usize = 2 * WARNED_TOKENS_MAX;
 /// Maximum length of the message that explains why a slot transfer is stuck, in bytes.
 const STUCK_REASON_BYTES_MAX: usize = 1024;
 
@@ -50,9 +53,32 @@ message!(proto::Info {
     p99_us,
     features,
     health,
-    prefix_rules
+    prefix_rules,
+    warnings if warnings.len() <= WARNINGS_MAX,
+    last_backup
 } = NodeInfo);
+message!(proto::BackupNote { version, finished_ms } = BackupNote);
 message!(proto::health::Distance { node, ms, is_slow } = PeerRoundTrip);
+
+impl WireValue<Vec<proto::Warning>> for Warnings {
+    fn into_wire(self) -> Vec<proto::Warning> {
+        let encode =
+            |Warning { cause, token }| proto::Warning { cause: cause.as_str().into(), token };
+        self.into_iter().map(encode).collect()
+    }
+
+    fn from_wire(wire: Vec<proto::Warning>) -> Result<Self, Malformed> {
+        let mut tokens = wire.iter().filter_map(|warning| warning.token.as_ref());
+        if tokens.any(|name| name.len() > ACCESS_TOKEN_NAME_BYTES_MAX) {
+            return Err("the name of a token is too long".into());
+        }
+
+        let decode = |proto::Warning { cause, token }| {
+            Some(Warning { cause: WarningCause::parse(&cause)?, token })
+        };
+        Ok(wire.into_iter().filter_map(decode).collect())
+    }
+}
 
 impl WireValue<Option<proto::Health>> for HealthReport {
     fn into_wire(self) -> Option<proto::Health> {

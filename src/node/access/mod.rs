@@ -14,8 +14,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use a3_ports::StoreError;
+use a3_protocol::access::warnings::WatchedTokens;
 use a3_protocol::access::{AccessEntries, AccessList, ListedToken, TokenRejection, quorum};
-use a3_types::{AccessToken, AccessTokenId, ClusterId, Grants, NodeNum, ReplyError, Ttl, majority};
+use a3_types::{
+    AccessToken, AccessTokenId, ClusterId, Grants, NodeNum, ReplyError, Ttl, WarningCause,
+    Warnings, majority,
+};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -73,6 +77,7 @@ struct AccessState {
     unsaved_ids: BTreeSet<AccessTokenId>,
     /// Set to the cluster's ID once the list is known to contain every revocation in that cluster.
     synced_cluster: Option<ClusterId>,
+    watched: WatchedTokens,
 }
 
 pub struct AccessTokens {
@@ -101,14 +106,40 @@ impl AccessTokens {
     /// Returns the reason why the token was rejected.
     pub fn check(&self, token: &AccessToken) -> Result<(), TokenRejection> {
         let now_ms = self.parts.clock.wall_ms();
-        let is_unlisted = {
+        let missing = {
             let state = self.state.lock();
-            state.list.check_token(token, state.synced_cluster, now_ms)?
+            let is_unlisted = state.list.check_token(token, state.synced_cluster, now_ms)?;
+            if is_unlisted { Some(token.clone()) } else { state.list.with_missing_ca(token) }
         };
-        if is_unlisted {
-            self.merge(AccessEntries::single(token.clone(), false));
+        if let Some(token) = missing {
+            self.merge(AccessEntries::single(token, false));
         }
         Ok(())
+    }
+
+    /// Records that a request with this token was accepted, or why it was refused.
+    pub fn record_use(&self, token: &AccessToken, refusal: Option<WarningCause>) {
+        // The CLI signs a new token whenever it needs one.
+        if token.is_cli_token() {
+            return;
+        }
+
+        let now_ms = self.parts.clock.wall_ms();
+        let watched = &mut self.state.lock().watched;
+        match refusal {
+            Some(cause) => watched.on_refused(token, cause, now_ms),
+            None => watched.on_accepted(token, now_ms),
+        }
+    }
+
+    pub(crate) fn warnings(&self) -> Warnings {
+        let state = self.state.lock();
+        state.watched.warnings(&state.list, self.parts.clock.wall_ms())
+    }
+
+    /// Returns the listed token with this ID, unless it was revoked.
+    pub fn find_unrevoked(&self, id: &AccessTokenId) -> Option<AccessToken> {
+        self.state.lock().list.get(id).filter(|listed| !listed.revoked)?.token.clone()
     }
 
     /// Waits until a token is no longer accepted, and returns the reason.
@@ -149,6 +180,7 @@ impl AccessTokens {
             expires: ttl.map(|ttl| now_ms.saturating_add(ttl.ms()).div_ceil(1000)),
             cluster: None,
             creator: None,
+            ca: None,
             grants,
         }
     }
@@ -256,12 +288,19 @@ impl AccessTokens {
     }
 
     fn merge(&self, entries: AccessEntries) {
-        let mut state = self.state.lock();
-        let changed = state.list.merge(entries);
-        if !changed.is_empty() {
-            state.unsaved_ids.extend(changed);
-            self.list_changed.send_replace(());
+        let AccessState { list, unsaved_ids, watched, .. } = &mut *self.state.lock();
+        let changed = list.merge(entries);
+        if changed.is_empty() {
+            return;
         }
+
+        let valid = changed.iter().filter_map(|id| list.get(id)).filter(|listed| !listed.revoked);
+        for token in valid.filter_map(|listed| listed.token.as_ref()) {
+            watched.on_listed(token, self.parts.clock.wall_ms());
+        }
+
+        unsaved_ids.extend(changed);
+        self.list_changed.send_replace(());
     }
 
     /// Drops expired tokens. It uses the median clock, so that a single fast clock cannot make the

@@ -2,11 +2,13 @@
 
 mod cluster;
 mod damage;
+pub(crate) mod last_backup;
 pub(crate) mod majority;
 mod readiness;
 pub mod repair;
 pub(crate) mod self_report;
 pub(crate) mod stop;
+mod warnings;
 
 use std::sync::Arc;
 

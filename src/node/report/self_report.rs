@@ -6,16 +6,24 @@ use std::time::Duration;
 
 use a3_ports::{InfoVersion, NodeInfo, NodeState};
 use a3_protocol::peers::latency::LatencyWindow;
+use a3_types::{Warning, WarningCause, Warnings};
 use parking_lot::Mutex;
-use tokio::time::{MissedTickBehavior, interval};
+use tokio::time::{Instant, MissedTickBehavior, interval};
 
+use super::last_backup;
+use crate::access::AccessTokens;
 use crate::kv::coordinator::Coordinator;
 use crate::parts::NodeParts;
+
+/// A node that has run for this long no longer warns about its crashes.
+const STABLE_AFTER: Duration = Duration::from_secs(600);
 
 /// Tracks the node's lifecycle state, request rate and latency.
 pub(crate) struct SelfReport {
     parts: NodeParts,
     coordinator: Arc<Coordinator>,
+    access: Arc<AccessTokens>,
+    started_at: Instant,
     state: AtomicU8,
     /// Set when the node has been asked to stop, and is waiting out its drain time.
     drain_started: AtomicBool,
@@ -33,10 +41,16 @@ struct RecentLatency {
 }
 
 impl SelfReport {
-    pub(crate) fn new(parts: &NodeParts, coordinator: &Arc<Coordinator>) -> Arc<Self> {
+    pub(crate) fn new(
+        parts: &NodeParts,
+        coordinator: &Arc<Coordinator>,
+        access: &Arc<AccessTokens>,
+    ) -> Arc<Self> {
         Arc::new(Self {
             parts: parts.clone(),
             coordinator: Arc::clone(coordinator),
+            access: Arc::clone(access),
+            started_at: Instant::now(),
             state: AtomicU8::new(NodeState::Starting as u8),
             drain_started: AtomicBool::new(false),
             requests_per_second: AtomicU64::new(0),
@@ -100,6 +114,17 @@ impl SelfReport {
         }
     }
 
+    /// Returns the warnings that only this node can know about.
+    pub(super) fn warnings(&self) -> Warnings {
+        let mut causes = self.parts.warnings.causes();
+        causes.extend(&self.parts.options.startup_warnings);
+        if self.started_at.elapsed() >= STABLE_AFTER {
+            causes.remove(&WarningCause::Crashes);
+        }
+
+        causes.into_iter().map(Warning::from).chain(self.access.warnings()).collect()
+    }
+
     /// Builds the status report that gossip spreads, labeled with the version `stamp`.
     pub(crate) fn node_info(&self, stamp: InfoVersion) -> NodeInfo {
         let totals = self.parts.store.totals();
@@ -125,6 +150,8 @@ impl SelfReport {
             p99_us: self.latency.lock().p99_us,
             health: self.parts.health.view().own_report(),
             prefix_rules: Some(self.parts.options.prefix_rules),
+            warnings: self.warnings(),
+            last_backup: last_backup::latest_note(&self.parts),
         }
     }
 }

@@ -13,3 +13,4 @@ pub(crate) mod reply_inbox;
 pub(crate) mod routing;
 pub(crate) mod throttle;
 pub(crate) mod topology_events;
+pub(crate) mod warnings;

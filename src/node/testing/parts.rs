@@ -53,6 +53,8 @@ pub(crate) fn node_info(me: NodeNum, epoch: Epoch) -> NodeInfo {
     let member = topology(1, 3, 2).member(me).unwrap().clone();
     NodeInfo {
         prefix_rules: Some(7),
+        warnings: Default::default(),
+        last_backup: None,
         stamp: InfoVersion { node: me, instance: member.instance, generation: 1, info: 1 },
         mesh_address: member.mesh_address,
         http_address: member.http_address,

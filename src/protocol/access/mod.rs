@@ -12,11 +12,12 @@
 pub mod quorum;
 #[cfg(test)]
 mod tests;
+pub mod warnings;
 
 use std::collections::BTreeMap;
 
 use a3_types::limits::{ACCESS_LIST_ENTRIES_MAX, ACCESS_TOKENS_MAX};
-use a3_types::{AccessToken, AccessTokenId, ClusterId, Grants};
+use a3_types::{AccessToken, AccessTokenId, ClusterId, Grants, WarningCause};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -34,6 +35,18 @@ pub enum TokenRejection {
     OtherCluster,
     #[error("cannot be checked until this node has fetched the revocations from the other members")]
     ListIncomplete,
+}
+
+impl TokenRejection {
+    /// Returns `None` if the token itself is not at fault.
+    pub fn warning_cause(self) -> Option<WarningCause> {
+        match self {
+            Self::Expired => Some(WarningCause::TokenExpired),
+            Self::Revoked => Some(WarningCause::TokenRevoked),
+            Self::OtherCluster => Some(WarningCause::TokenOfOtherCluster),
+            Self::ListIncomplete => None,
+        }
+    }
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -167,6 +180,13 @@ impl AccessList {
             None => listed.is_some() || token.created > u64::from(cluster.created_at_s()),
         };
         if is_ours { Ok(listed.is_none()) } else { Err(TokenRejection::OtherCluster) }
+    }
+
+    /// Returns the listed copy of a verified token with its CA filled in, if the list lacks that.
+    /// Tokens that were restored from a backup or created by an earlier release have none.
+    pub fn with_missing_ca(&self, verified: &AccessToken) -> Option<AccessToken> {
+        let listed = self.get(&verified.id)?.token.as_ref().filter(|listed| listed.ca.is_none())?;
+        Some(AccessToken { ca: Some(verified.ca.clone()?), ..listed.clone() })
     }
 
     /// Checks that the list has space for a new token. Tokens without a TTL stay in the list

@@ -20,6 +20,7 @@ fn token(id: usize, expires: Option<u64>) -> AccessToken {
         expires,
         cluster: Some(cluster()),
         creator: None,
+        ca: None,
         grants: Grants { admin: true, ..Grants::default() },
     }
 }

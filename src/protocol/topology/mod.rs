@@ -12,5 +12,6 @@ pub mod ring;
 pub mod slot_moves;
 pub mod slot_sources;
 pub mod spread;
+pub mod stall;
 
 pub mod testing;

@@ -32,7 +32,7 @@ use std::path::{Path, PathBuf};
 
 use a3_ports::Entropy;
 use a3_types::memory::MemoryPlan;
-use a3_types::{Identity, NodeNum, PrefixRules, Renewal, TokenSeed};
+use a3_types::{Identity, NodeNum, PrefixRules, Renewal, TokenSeed, WarningCause};
 use rusqlite::{Connection, ErrorCode};
 use rustix::fs::{FlockOperation, fcntl_lock};
 
@@ -147,6 +147,7 @@ fn apply_rollback_recovery(
 ) -> Result<(), OpenError> {
     match &identity.renewal {
         Some(Renewal::Forget { keeps_instance_above, only_copies }) => {
+            dir.warn(WarningCause::DiskRolledBack);
             let seed = identity.cluster.map(TokenSeed::for_cluster);
             let (engine, _) = open_checked(dir, options, identity.has_peers(), seed)?;
             renewal::forget_promises(

@@ -16,7 +16,7 @@ use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 
 use a3_ports::{ChangeLog, Clock, CommitObserver, Entropy, StoreFuture, ValuePool};
-use a3_types::{DiskFault, Identity, PrefixRules, TokenSeed};
+use a3_types::{DiskFault, Identity, PrefixRules, TokenSeed, WarningCause};
 use parking_lot::Mutex;
 use rusqlite::{Connection, InterruptHandle};
 
@@ -68,6 +68,7 @@ pub struct SqliteStore {
     backups: Arc<Backups>,
     /// What is wrong with the real database, if this is a scratch store.
     problem: Option<DatabaseProblem>,
+    startup_warnings: Vec<WarningCause>,
     threads: Mutex<Option<Threads>>,
 }
 
@@ -161,6 +162,7 @@ impl SqliteStore {
             checkpointer: Arc::new(checkpointer),
             backups: Arc::default(),
             problem: dir.problem().cloned(),
+            startup_warnings: dir.warnings(),
             threads: Mutex::new(None),
         };
 
@@ -172,6 +174,11 @@ impl SqliteStore {
             })?;
         *store.threads.lock() = Some(threads);
         Ok(Arc::new(store))
+    }
+
+    /// Returns what opening the store has revealed about earlier runs, such as a lost database.
+    pub fn startup_warnings(&self) -> &[WarningCause] {
+        &self.startup_warnings
     }
 
     fn start_threads(

@@ -19,6 +19,7 @@ use crate::topology::features::FeatureLevel;
 use crate::topology::{Member, Topology, Vote};
 use crate::trace::{Trace, TraceStep};
 use crate::version::{Ballot, Hlc};
+use crate::warning::{BackupNote, Warnings};
 
 /// A request that is sent to a peer as an individual call rather than in a batch.
 #[derive(Clone, Debug, PartialEq)]
@@ -419,6 +420,9 @@ pub struct NodeInfo {
     pub health: HealthReport,
     /// A hash of the per-prefix settings.
     pub prefix_rules: Option<u64>,
+    /// The warnings that only this node can know about.
+    pub warnings: Warnings,
+    pub last_backup: Option<BackupNote>,
 }
 
 impl NodeInfo {
@@ -447,10 +451,13 @@ impl NodeInfo {
             requests_per_second: _,
             p99_us: _,
             health,
+            warnings,
+            last_backup,
         } = self;
 
         is_large_change(*keys, other.keys)
             || health.differs_significantly(&other.health)
+            || (warnings, last_backup) != (&other.warnings, &other.last_backup)
             || is_large_change(hints(self), hints(other))
             || (mesh_address, http_address, zone)
                 != (&other.mesh_address, &other.http_address, &other.zone)

@@ -12,6 +12,7 @@ use a3_ports::Clock as _;
 use a3_types::text::pluralize;
 use a3_types::units::human_bytes;
 use http_body_util::BodyExt as _;
+use hyper::Method;
 use hyper::header::HeaderMap;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::json;
@@ -28,7 +29,7 @@ use crate::rest::records::{ErrorLine, ExportEndBody, ExportEndLine};
 use crate::system::SystemClock;
 use crate::toolkit::CliError;
 use crate::toolkit::client::{
-    Client, Host, credentials, download, fetch, next_frame_with_timeout, root_cause,
+    Client, Host, RestResponse, credentials, download, fetch, next_frame_with_timeout, root_cause,
 };
 use crate::toolkit::output::part_file::{PartFile, write_error};
 use crate::toolkit::output::{self, Output};
@@ -46,6 +47,10 @@ pub(super) async fn run(
 
     let client = Client::new();
     let cluster = pin_cluster(&client, host).await?;
+    if cluster.is_secured {
+        // Only an administrator may read the tokens. Find out now, instead of after the last key.
+        fetch_tokens(&client, host).await?;
+    }
 
     fs::create_dir_all(dir).map_err(|e| write_error(dir, &e))?;
     // This file only serves as a lock that keeps other backups out of the directory.
@@ -63,9 +68,7 @@ pub(super) async fn run(
 
     // Save the tokens last, to include any that were revoked while the backup was running.
     if cluster.is_secured {
-        let tokens =
-            with_retries(host, async || client.get(host, "/tokens").await?.error_for_status())
-                .await?;
+        let tokens = fetch_tokens(&client, host).await?;
         backup.manifest.tokens = Some(backup.write(TOKENS_FILE.to_owned(), &tokens.body)?);
         backup.manifest.ca = credentials::cluster_ca()?.map(|ca| ca.id().to_owned());
     }
@@ -83,12 +86,31 @@ pub(super) async fn run(
     }
 
     print_report(&backup, output)?;
-    let Some(gaps) = backup.manifest.describe_gaps() else { return Ok(()) };
+    let Some(gaps) = backup.manifest.describe_gaps() else {
+        record_success(&client, host).await;
+        return Ok(());
+    };
     let health = fetch(&client, host, "/cluster/health").await.unwrap_or_default();
     Err(CliError::Failed(format!(
         "the backup is incomplete: {gaps}; {}",
         start_members_advice(&health)
     )))
+}
+
+async fn fetch_tokens(client: &Client, host: &Host) -> Result<RestResponse, CliError> {
+    with_retries(host, async || client.get(host, "/tokens").await?.error_for_status()).await
+}
+
+/// Tells the cluster about the backup, so that it can warn if the next one is overdue. The backup
+/// is good even if this fails.
+async fn record_success(client: &Client, host: &Host) {
+    let request = async || client.send_json(Method::POST, host, "/cluster/last-backup", None).await;
+    if let Err(error) = with_retries(host, request).await {
+        output::print_note(&format!(
+            "a3: warning: the backup is complete, but the cluster could not be told, which needs \
+             nodes of 0.14.0: {error}"
+        ));
+    }
 }
 
 /// Frees the space of the cluster's interrupted backups, without which this one might fail too.

@@ -6,10 +6,9 @@
 
 mod member_table;
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
-use a3_types::text::pluralize;
+use a3_types::text::{escape_line, pluralize};
 use clap::Args;
 use futures_util::future::join_all;
 use serde::de::DeserializeOwned;
@@ -18,7 +17,7 @@ use serde_json::{Value, json};
 use super::health::{is_dev_fault, summary};
 use super::node_report::{self, BEHIND_PROXY_REASON, NodeReport};
 use super::{outdated, topology, zones};
-use crate::rest::cluster::{ClusterBody, HealthBody, MemberBody, TombstonesBody};
+use crate::rest::cluster::{ClusterBody, HealthBody, MemberBody, TombstonesBody, WarningBody};
 use crate::rest::repair::{ConvergenceBody, OperationsBody};
 use crate::rest::states::{CopyStatus, GossipState, HealthStatus, OperationStatus, OwnState};
 use crate::rest::topology::ChangeBody;
@@ -166,7 +165,7 @@ fn render(report: &StatusReport, is_wide: bool) -> String {
     lines.extend(progress_lines(report));
     lines.extend(damage_lines(report));
     lines.extend(rejected_repairs_warning(report));
-    lines.extend(prefix_rules_warning(members));
+    lines.extend(report.health.warnings.iter().map(warning_line));
 
     let table = member_table::render(members, &report.node_reports, is_wide);
     let mut sections = vec![lines.join("\n"), table];
@@ -308,24 +307,9 @@ fn rejected_repairs_warning(report: &StatusReport) -> Option<String> {
     ))
 }
 
-/// Warns if the members are configured with different per-prefix rules.
-fn prefix_rules_warning(members: &[MemberBody]) -> Option<String> {
-    let mut names_by_rules: BTreeMap<&String, Vec<String>> = BTreeMap::new();
-    for member in members {
-        if let Some(rules) = &member.prefix_rules {
-            names_by_rules.entry(rules).or_default().push(member.id.to_string());
-        }
-    }
-    if names_by_rules.len() < 2 {
-        return None;
-    }
-
-    let mut groups: Vec<_> = names_by_rules.into_values().map(|names| names.join(", ")).collect();
-    groups.sort();
-    Some(format!(
-        "warning: DEFAULT_TTL, PREFIX_BYTES_MAX or PREFIX_DISK_MAX differ between members: {}",
-        groups.join(" / ")
-    ))
+fn warning_line(WarningBody { text, runbook, .. }: &WarningBody) -> String {
+    // The name of a token may contain a line break.
+    format!("warning: {}; see {runbook}", escape_line(text))
 }
 
 /// Lists the problems that make the command exit with code 69.

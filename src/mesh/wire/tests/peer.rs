@@ -3,8 +3,8 @@
 use a3_ports::{Announcement, InfoVersion, NodeInfo, NodeState};
 use a3_types::limits::{GOSSIP_PACKET_BYTES_MAX, WEIGHT_MAX};
 use a3_types::{
-    CatchUpStatus, Degradation, DiskReport, FeatureLevel, HealthReport, Hlc, PeerRoundTrip, Slot,
-    Vote,
+    BackupNote, CatchUpStatus, Degradation, DiskReport, FeatureLevel, HealthReport, Hlc,
+    PeerRoundTrip, Slot, Vote, Warning, WarningCause,
 };
 use bytes::Bytes;
 
@@ -65,6 +65,12 @@ fn node_info() -> impl Strategy<Value = NodeInfo> {
             health,
         )| NodeInfo {
             prefix_rules: Some(7),
+            warnings: [
+                WarningCause::Crashes.into(),
+                Warning { cause: WarningCause::TokenRevoked, token: Some("shop".into()) },
+            ]
+            .into(),
+            last_backup: Some(BackupNote { version: keys, finished_ms: p99_us }),
             stamp,
             mesh_address: member.mesh_address,
             http_address: member.http_address,

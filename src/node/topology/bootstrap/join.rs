@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use a3_ports::{PeerError, PeerReply, PeerRequest};
 use a3_protocol::topology::bootstrap::{BootstrapConflict, JoinMode, check_may_serve};
-use a3_types::{ClusterId, Epoch, Identity, Topology, majority};
+use a3_types::{ClusterId, Epoch, Identity, Topology, WarningCause, majority};
 use futures_util::StreamExt as _;
 use tokio::time::Instant;
 
@@ -176,7 +176,10 @@ impl Bootstrap {
                     self.state.lock().join_status = Some(status);
                 }
                 JoinReply::Removed(_) => {}
-                JoinReply::Admitted(topology) => return self.start_as_member(topology).await,
+                JoinReply::Admitted(topology) => {
+                    self.parts.warnings.set(WarningCause::EmptyDirectory, true);
+                    return self.start_as_member(topology).await;
+                }
             }
             self.wait_for_next_round().await;
         }

@@ -15,6 +15,7 @@
 //! - No change starts while another one is pending (`protocol::topology::change`).
 
 mod features;
+pub(crate) mod monitor;
 mod plan;
 mod progress;
 
@@ -43,6 +44,7 @@ use crate::parts::NodeParts;
 use crate::shared::directory::Liveness;
 use crate::shared::topology_events::change_id;
 use crate::topology::views::ChangeView;
+use monitor::ChangeMonitor;
 use progress::{CatchUpReport, MissingProgressReport};
 
 /// How often the driver checks whether a change can complete.
@@ -92,19 +94,30 @@ impl ChangeDriver {
     pub(crate) async fn run(self: Arc<Self>) {
         let mut tick = interval(POLL_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut monitor = ChangeMonitor::new(&self.parts);
 
         loop {
             tick.tick().await;
-            let ring = self.parts.routing.ring();
-            let Some(ring) = ring.filter(|ring| self.is_driver(ring.topology())) else { continue };
-
-            if ring.topology().moving.is_none() {
-                self.raise_feature_level(ring.topology()).await;
-            } else if self.all_caught_up(&ring).await
-                && self.access_tokens.replicate_for_topology_change(ring.topology()).await
-            {
-                self.complete_change(ring.topology()).await;
+            match self.parts.routing.ring().filter(|ring| self.is_driver(ring.topology())) {
+                None => monitor.on_idle(),
+                Some(ring) if ring.topology().moving.is_none() => {
+                    monitor.on_idle();
+                    self.raise_feature_level(ring.topology()).await;
+                }
+                Some(ring) => self.drive(&ring, &mut monitor).await,
             }
+        }
+    }
+
+    /// Completes the pending change if all members are done.
+    async fn drive(&self, ring: &Ring, monitor: &mut ChangeMonitor) {
+        let reports = self.collect_reports(ring).await;
+        monitor.on_reports(ring, &reports);
+
+        if self.all_caught_up(ring, &reports)
+            && self.access_tokens.replicate_for_topology_change(ring.topology()).await
+        {
+            self.complete_change(ring.topology()).await;
         }
     }
 
@@ -137,8 +150,7 @@ impl ChangeDriver {
         !is_preceded && topology.voters().any(|m| m.node == self.parts.me)
     }
 
-    async fn all_caught_up(&self, ring: &Ring) -> bool {
-        let reports = self.collect_reports(ring).await;
+    fn all_caught_up(&self, ring: &Ring, reports: &[(NodeNum, CatchUpReport)]) -> bool {
         reports.iter().all(|(node, report)| {
             progress::blocking_reason(ring.topology(), *node, report, self.is_dead(ring, *node))
                 .is_none()

@@ -86,7 +86,7 @@ pub(super) fn change_view(
     })
 }
 
-fn member_progress(ring: &Ring, node: NodeNum, report: CatchUpReport) -> MemberProgress {
+pub(super) fn member_progress(ring: &Ring, node: NodeNum, report: CatchUpReport) -> MemberProgress {
     match report {
         Ok(CatchUpStatus { slots, done, keys, bytes, stuck, .. }) => {
             let is_stalled = done < slots && stuck.is_some();

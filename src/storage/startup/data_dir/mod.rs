@@ -29,6 +29,7 @@
 //! - A log is never used with another database: it is set aside before a new database is created.
 
 mod archive;
+mod crashes;
 mod file_mark;
 mod lock;
 mod log_link;
@@ -43,7 +44,7 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 use a3_ports::{Entropy, metrics};
-use a3_types::{Identity, InstanceId, NodeNum};
+use a3_types::{Identity, InstanceId, NodeNum, WarningCause};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -51,6 +52,7 @@ use crate::database::files::{is_non_empty, sync_directory};
 use crate::database::schema::SCHEMA_VERSION;
 use crate::{OpenError, disk_space};
 pub use archive::forget_cluster;
+use crashes::RecentCrashes;
 pub(crate) use file_mark::FileMarkNote;
 use lock::DirectoryLock;
 pub use problem::{DatabaseProblem, accept_loss, can_restore_log, find_problem};
@@ -108,6 +110,8 @@ pub(super) struct LastRun {
     /// Whether an operator has accepted a loss that the topology does not record yet.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     has_unrecorded_loss: bool,
+    #[serde(default, skip_serializing_if = "RecentCrashes::is_empty")]
+    crashes: RecentCrashes,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -161,6 +165,8 @@ pub(crate) struct DataDir {
     last_run: Mutex<LastRun>,
     /// Set if the real database is unusable. The process then works in the scratch directory.
     problem: OnceLock<DatabaseProblem>,
+    /// What this startup has found that the operator must know.
+    warnings: Mutex<Vec<WarningCause>>,
     _lock: DirectoryLock,
 }
 
@@ -193,6 +199,7 @@ impl DataDir {
             path: path.to_owned(),
             last_run: Mutex::default(),
             problem: OnceLock::new(),
+            warnings: Mutex::default(),
             _lock: lock,
         })
     }
@@ -200,6 +207,14 @@ impl DataDir {
     /// Returns why this process runs on a scratch database, if it does.
     pub(crate) fn problem(&self) -> Option<&DatabaseProblem> {
         self.problem.get()
+    }
+
+    pub(crate) fn warnings(&self) -> Vec<WarningCause> {
+        self.warnings.lock().clone()
+    }
+
+    pub(super) fn warn(&self, cause: WarningCause) {
+        self.warnings.lock().push(cause);
     }
 
     /// Returns the directory with the database and identity that this process uses.
@@ -267,7 +282,11 @@ impl DataDir {
 
         let problem = problem::find(&self.path, &file).map_err(io_error)?;
         let has_consent = self.path.join(ACCEPT_LOSS_FILE).try_exists().map_err(io_error)?;
-        let IdentityFile { mut identity, last_run } = file;
+        let IdentityFile { mut identity, mut last_run } = file;
+        last_run.crashes.on_start(last_run.running, now_ms);
+        if last_run.crashes.are_frequent() {
+            self.warn(WarningCause::Crashes);
+        }
         *self.last_run.lock() = last_run;
 
         if let Some(problem) = problem {
@@ -341,13 +360,14 @@ impl DataDir {
         self.remove(ACCEPT_LOSS_FILE)?;
         self.remove(WAL_LINK_FILE)?;
 
-        let has_unrecorded_loss = self.has_unrecorded_loss();
+        let LastRun { has_unrecorded_loss, crashes, .. } = self.last_run();
         *self.last_run.lock() = LastRun {
             running: true,
             had_wal_content: Some(self.has_valid_log()),
             schema_version: Some(schema),
             has_log_link: true,
             has_unrecorded_loss,
+            crashes,
             ..LastRun::default()
         };
         self.save_identity(identity)?;

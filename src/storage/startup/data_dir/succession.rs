@@ -16,7 +16,7 @@ use std::io;
 use std::path::Path;
 
 use a3_ports::{Entropy, metrics};
-use a3_types::{Identity, InstanceId};
+use a3_types::{Identity, InstanceId, WarningCause};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -117,6 +117,7 @@ impl DataDir {
         now_ms: u64,
     ) -> io::Result<Identity> {
         metrics::counter(STORE_SET_ASIDE, &[]).increment(1);
+        self.warn(WarningCause::DatabaseSetAside);
         self.set_aside(old, old.successor(successor.instance), &successor.problem, now_ms)
     }
 

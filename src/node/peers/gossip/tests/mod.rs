@@ -143,6 +143,8 @@ impl World {
                 let (state, keys) = *state.lock();
                 NodeInfo {
                     prefix_rules: Some(7),
+                    warnings: Default::default(),
+                    last_backup: None,
                     stamp,
                     mesh_address: mesh_address.clone(),
                     http_address: "h:1".into(),
