@@ -6,12 +6,21 @@ groups:
   - name: a3-availability
     rules:
       - alert: A3NodeDown
-        expr: up{job="a3"} == 0
+        # If no node can be scraped, the cause may be Prometheus's own token. A3ClusterSilent covers that.
+        expr: up{job="a3"} == 0 and on (job) up{job="a3"} == 1
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: '{{ $labels.instance }} is down'
           description: 'Prometheus has failed to scrape {{ $labels.instance }} for a minute. Fallbacks are storing its writes as hints.'
+          runbook_url: docs/runbooks/node-down.md
+      - alert: A3NodeCrashing
+        # The range bridges the scrapes that fail while the node is down.
+        expr: max by (job, instance) (max_over_time(a3_node_warning{job="a3", cause="crashes"}[2m])) == 1
+        labels: {severity: critical}
+        annotations:
+          summary: '{{ $labels.instance }} keeps crashing'
+          description: '{{ $labels.instance }} has crashed at least three times within an hour, and has not run for ten minutes since.'
           runbook_url: docs/runbooks/node-down.md
       - alert: A3NodeMissing
         expr: job:a3_nodes_missing:count{job="a3"} > 0
@@ -22,12 +31,12 @@ groups:
           description: 'The cluster has more members than Prometheus has targets. A pod has no address, or the list of targets is incomplete.'
           runbook_url: docs/runbooks/node-missing.md
       - alert: A3ClusterSilent
-        expr: absent(a3_node_ready{job="a3"})
+        expr: absent(a3_node_ready{job="a3"}) or on (job) max by (job) (up{job="a3"}) == 0
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: 'No node is reporting metrics'
-          description: 'Prometheus has received no metrics from any node for a minute. The whole cluster may be down.'
+          description: 'Prometheus has received no metrics from any node for a minute. Either all nodes are down, or they refuse the token of Prometheus.'
           runbook_url: docs/runbooks/cluster-silent.md
       - alert: A3NodeNotReady
         expr: a3_node_ready{job="a3"} == 0
@@ -87,6 +96,22 @@ groups:
           summary: '{{ $labels.instance }} is shedding load'
           description: '{{ $labels.instance }} has too many requests in progress, and is rejecting new ones with 503 and Retry-After.'
           runbook_url: docs/runbooks/requests-shed.md
+      - alert: A3TokenRefused
+        expr: max by (job, token, cause) (a3_token_warning{job="a3", cause!="expiring"}) == 1
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: 'The access token {{ $labels.token }} is refused: {{ $labels.cause }}'
+          description: 'For at least two minutes, a node has refused every request with the access token {{ $labels.token }}.'
+          runbook_url: docs/runbooks/token-refused.md
+      - alert: A3TokenExpires
+        expr: max by (job, token) (a3_token_warning{job="a3", cause="expiring"}) == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: 'The access token {{ $labels.token }} is about to expire'
+          description: 'A client uses the access token {{ $labels.token }}, which is near the end of its life. a3 token ls shows when it expires.'
+          runbook_url: docs/runbooks/token-refused.md
   - name: a3-healing
     rules:
       - alert: A3HintsOld
@@ -156,6 +181,22 @@ groups:
           summary: '{{ $labels.instance }} has lost its database'
           description: '{{ $labels.instance }} found its database missing or corrupt at startup. It was set aside, and the node is fetching all its slots again.'
           runbook_url: docs/runbooks/database-set-aside.md
+      - alert: A3DiskLost
+        expr: a3_node_warning{job="a3", cause=~"empty-directory|disk-rolled-back"} == 1
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $labels.instance }} has lost the data on its disk: {{ $labels.cause }}'
+          description: '{{ $labels.instance }} started with an empty or outdated data directory, and had to fetch its slots again. Its volume may not be mounted.'
+          runbook_url: docs/runbooks/database-set-aside.md
+      - alert: A3BackupOverdue
+        # The Helm chart replaces the number of hours with backup.overdueHours.
+        expr: min by (job) (a3_cluster_backup_age_seconds{job="a3"} > 0) > 26 * 3600
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: 'The backups of the cluster have stopped'
+          description: 'The last complete backup finished {{ $value | humanizeDuration }} ago.'
+          runbook_url: docs/runbooks/backup-overdue.md
       - alert: A3VersionConflicts
         expr: sum by (job, instance) (increase(a3_store_version_conflicts_total{job="a3"}[1h])) > 0
         labels: {severity: critical}
@@ -180,7 +221,11 @@ groups:
           description: '{{ $labels.instance }} is alive, but cannot do all of its work. The other nodes work around it as far as the replication factor allows.'
           runbook_url: docs/runbooks/node-sick.md
       - alert: A3DiskFilling
-        expr: a3_store_disk_free_bytes{job="a3"} < 2147483648 or predict_linear(a3_store_disk_free_bytes{job="a3"}[1h], 4 * 3600) < 0
+        # The prediction needs 45 minutes of history, or it would extend a short burst of writes.
+        expr: >-
+          a3_store_disk_free_bytes{job="a3"} < 2147483648
+          or predict_linear(a3_store_disk_free_bytes{job="a3"}[1h], 4 * 3600) < 0
+          and count_over_time(a3_store_disk_free_bytes{job="a3"}[15m] offset 45m)
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -222,6 +267,13 @@ groups:
           summary: 'The nodes have different topologies'
           description: 'Nodes have disagreed on the topology epoch for five minutes. They normally converge quickly.'
           runbook_url: docs/runbooks/epochs-differ.md
+      - alert: A3ChangeStalled
+        expr: max by (job) (a3_node_warning{job="a3", cause="change-stalled"}) == 1
+        labels: {severity: warning}
+        annotations:
+          summary: 'A topology change has stalled'
+          description: 'A topology change has made no progress for three minutes, and no other can start. a3 change shows what it is waiting for.'
+          runbook_url: docs/runbooks/change-stalled.md
       - alert: A3MeshPeerDisconnected
         expr: >-
           a3_mesh_peer_connected{job="a3"} == 0
@@ -249,6 +301,14 @@ groups:
           summary: '{{ $labels.instance }} is running out of file descriptors'
           description: '{{ $labels.instance }} has used more than 80% of its file descriptors for five minutes.'
           runbook_url: docs/runbooks/file-descriptors-low.md
+      - alert: A3SettingUnsafe
+        expr: a3_node_warning{job="a3", cause=~"http-insecure|mesh-insecure|durability-normal|prefix-rules-differ"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: 'A setting on {{ $labels.instance }} weakens a promise: {{ $labels.cause }}'
+          description: 'For five minutes, {{ $labels.instance }} has run with a setting that weakens security or durability, or that differs from the other members.'
+          runbook_url: docs/runbooks/setting-unsafe.md
       - alert: A3CertificateExpires
         expr: (a3_tls_certificate_expiry_timestamp_seconds{job="a3"} > 0) - time() < 14 * 86400
         for: 1h

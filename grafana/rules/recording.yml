@@ -34,11 +34,14 @@ groups:
           max by (job) (a3_store_keys{job="a3"} / (a3_ring_slots_owned{job="a3"} > 0))
             / (sum by (job) (a3_store_keys{job="a3"}) / sum by (job) (a3_ring_slots_owned{job="a3"}) > 0)
       # Time since any node completed a round, or started. The node with the lower number starts the rounds of a pair.
+      # Ages are measured on the node's own clock, or on that of Prometheus for a node that is not upgraded yet.
       - record: job:a3_anti_entropy_last_success:age_seconds
         expr: |-
-          min by (job) (time() - (a3_anti_entropy_last_success_timestamp_seconds{job="a3"} > process_start_time_seconds{job="a3"}
+          min by (job) ((a3_clock_time_seconds{job="a3"} or timestamp(process_start_time_seconds{job="a3"}))
+            - (a3_anti_entropy_last_success_timestamp_seconds{job="a3"} > process_start_time_seconds{job="a3"}
             or (process_start_time_seconds{job="a3"} and a3_anti_entropy_last_success_timestamp_seconds{job="a3"})))
       - record: job_instance:a3_scrub_last_success:age_seconds
         expr: |-
-          time() - (a3_scrub_last_success_timestamp_seconds{job="a3"} > process_start_time_seconds{job="a3"}
+          (a3_clock_time_seconds{job="a3"} or timestamp(process_start_time_seconds{job="a3"}))
+            - (a3_scrub_last_success_timestamp_seconds{job="a3"} > process_start_time_seconds{job="a3"}
             or (process_start_time_seconds{job="a3"} and a3_scrub_last_success_timestamp_seconds{job="a3"}))

@@ -8,6 +8,7 @@ tests:
     interval: 1m
     input_series:
       - {series: 'up{job="a3", instance="n1"}', values: '1 0x10'}
+      - {series: 'up{job="a3", instance="n2"}', values: '1x10'}
     alert_rule_test:
       - eval_time: 3m
         alertname: A3NodeDown
@@ -25,6 +26,13 @@ tests:
       - eval_time: 3m
         alertname: A3NodeDown
         exp_alerts: []
+  - name: A3NodeDown stays quiet if no node can be scraped
+    interval: 1m
+    input_series:
+      - {series: 'up{job="a3", instance="n1"}', values: '1 0x10'}
+      - {series: 'up{job="a3", instance="n2"}', values: '1 0x10'}
+    alert_rule_test:
+      - {eval_time: 3m, alertname: A3NodeDown, exp_alerts: []}
   - name: A3NodeMissing fires for a pod without an address, and the mesh is not blamed
     interval: 1m
     input_series:
@@ -74,7 +82,7 @@ tests:
           - exp_labels: {severity: critical, job: a3}
             exp_annotations:
               summary: 'No node is reporting metrics'
-              description: 'Prometheus has received no metrics from any node for a minute. The whole cluster may be down.'
+              description: 'Prometheus has received no metrics from any node for a minute. Either all nodes are down, or they refuse the token of Prometheus.'
               runbook_url: docs/runbooks/cluster-silent.md
   - name: A3ClusterSilent fires if all fixed targets are down
     interval: 1m
@@ -88,7 +96,21 @@ tests:
           - exp_labels: {severity: critical, job: a3}
             exp_annotations:
               summary: 'No node is reporting metrics'
-              description: 'Prometheus has received no metrics from any node for a minute. The whole cluster may be down.'
+              description: 'Prometheus has received no metrics from any node for a minute. Either all nodes are down, or they refuse the token of Prometheus.'
+              runbook_url: docs/runbooks/cluster-silent.md
+  - name: A3ClusterSilent fires although a restart of Prometheus has left old samples
+    interval: 1m
+    input_series:
+      - {series: 'up{job="a3", instance="n1"}', values: '1 0x10'}
+      - {series: 'a3_node_ready{job="a3", instance="n1"}', values: '1'}
+    alert_rule_test:
+      - eval_time: 3m
+        alertname: A3ClusterSilent
+        exp_alerts:
+          - exp_labels: {severity: critical, job: a3}
+            exp_annotations:
+              summary: 'No node is reporting metrics'
+              description: 'Prometheus has received no metrics from any node for a minute. Either all nodes are down, or they refuse the token of Prometheus.'
               runbook_url: docs/runbooks/cluster-silent.md
   - name: A3ClusterSilent stays quiet
     interval: 1m
@@ -322,6 +344,15 @@ tests:
       - eval_time: 20m
         alertname: A3AntiEntropyStalled
         exp_alerts: []
+  - name: A3AntiEntropyStalled stays quiet if the clocks are behind that of Prometheus
+    interval: 1m
+    input_series:
+      - {series: 'a3_clock_time_seconds{job="a3", instance="n1"}', values: '_x19 0+60x40'}
+      - {series: 'a3_anti_entropy_last_success_timestamp_seconds{job="a3", instance="n1"}', values: '_x19 0+60x40'}
+      - {series: 'process_start_time_seconds{job="a3", instance="n1"}', values: '_x19 0x40'}
+      - {series: 'a3_gossip_members{job="a3", instance="n1", state="alive"}', values: '3x60'}
+    alert_rule_test:
+      - {eval_time: 40m, alertname: A3AntiEntropyStalled, exp_alerts: []}
   - name: A3AntiEntropyFailing fires
     interval: 1m
     input_series:
@@ -472,6 +503,14 @@ tests:
       - eval_time: 70m
         alertname: A3DiskFilling
         exp_alerts: []
+  - name: A3DiskFilling stays quiet in a new cluster whose disk sees a burst of writes
+    interval: 1m
+    input_series:
+      - {series: 'a3_store_disk_free_bytes{job="a3", instance="n1"}', values: '70000000000-500000000x8 66000000000x80'}
+    alert_rule_test:
+      - {eval_time: 8m, alertname: A3DiskFilling, exp_alerts: []}
+      - {eval_time: 15m, alertname: A3DiskFilling, exp_alerts: []}
+      - {eval_time: 60m, alertname: A3DiskFilling, exp_alerts: []}
   - name: A3WalLarge fires
     interval: 1m
     input_series:

@@ -36,26 +36,11 @@ spec:
     {{- $own := ternary (dict "namespace" .Release.Namespace "service" (print .Release.Name "-nodes")) dict $monitoring.serviceMonitor }}
     {{- $selector := printf "job=%q" $monitoring.job }}
     {{- range $label, $value := $own }}{{ $selector = printf "%s, %s=%q" $selector $label $value }}{{ end }}
+    {{- $overdue := printf "> %d * 3600" (int .Values.backup.overdueHours) }}
     {{- range $file := list "rules/recording.yml" "rules/alerts.yml" }}
-    {{- $rules := $.Files.Get $file | replace `job="a3"` $selector | fromYaml }}
+    {{- $rules := $.Files.Get $file | replace `job="a3"` $selector | replace "> 26 * 3600" $overdue | fromYaml }}
     {{- range $rules.groups }}{{ range .rules }}{{ $_ := merge (.labels | default dict) $own | set . "labels" }}{{ end }}{{ end }}
     {{- required (print $file " is missing: it is a link into grafana/") $rules.groups | toYaml | nindent 4 }}
-    {{- end }}
-    {{- if .Values.backup.claim }}
-    {{- $job := printf `{namespace=%q, cronjob="%s-backup"}` .Release.Namespace .Release.Name }}
-    - name: a3-backups
-      rules:
-        # These metrics are from kube-state-metrics. The first one is absent before the first success.
-        - alert: A3BackupOverdue
-          expr: >-
-            time() - (max by (namespace, cronjob) (kube_cronjob_status_last_successful_time{{ $job }})
-            or max by (namespace, cronjob) (kube_cronjob_created{{ $job }})) > {{ .Values.backup.overdueHours }} * 3600
-          for: 5m
-          labels: {severity: warning}
-          annotations:
-            summary: The last backup is too old
-            description: The job {{ .Release.Name }}-backup has made no complete backup for {{ .Values.backup.overdueHours }} hours.
-            runbook_url: docs/operations/kubernetes.md#backups
     {{- end }}
 {{- end }}
 {{- if $monitoring.dashboards }}

@@ -57,18 +57,7 @@ def settings_are_valid(objects: dict[str, Any], folder: pathlib.Path) -> None:
     )
 
 
-def alerts_fire(rules: dict[str, Any], folder: pathlib.Path) -> None:
-    def case(last_success: list[str], firing_hours: list[int], quiet_hours: list[int]) -> dict[str, Any]:
-        labels = '{namespace="default", cronjob="a3-backup"}'
-        series = [{"series": "kube_cronjob_created" + labels, "values": "0x3600"}]
-        series += [{"series": "kube_cronjob_status_last_successful_time" + labels, "values": values} for values in last_success]
-        query = 'count(ALERTS{alertname="A3BackupOverdue", alertstate="firing"})'
-        tests = [
-            {"expr": query, "eval_time": f"{hours}h", "exp_samples": [{"labels": "{}", "value": 1}] if hours in firing_hours else []}
-            for hours in firing_hours + quiet_hours
-        ]
-        return {"interval": "1m", "input_series": series, "promql_expr_test": tests}
-
+def alerts_load(rules: dict[str, Any], folder: pathlib.Path) -> None:
     debian("prometheus", "promtool")
     (folder / "all.json").write_text(json.dumps(rules))
     run("promtool", "check", "rules", "all.json", cwd=folder)
@@ -76,11 +65,11 @@ def alerts_fire(rules: dict[str, Any], folder: pathlib.Path) -> None:
         'job=\\"a3\\"' not in json.dumps(rules) and "A3NodeDown" in json.dumps(rules),
         "the alert rules from grafana/ use the release's job label",
     )
-    (folder / "rules.json").write_text(json.dumps({"groups": rules["groups"][-1:]}))
-    tests = [case([], [27], [25]), case([f"_x1440 {24 * 3600}x2160"], [51], [27, 49])]
-    (folder / "tests.json").write_text(json.dumps({"rule_files": ["rules.json"], "tests": tests}))
-    run("promtool", "test", "rules", "tests.json", cwd=folder)
-    note("A3BackupOverdue fires after 26 hours without a backup, even if none has ever succeeded")
+
+    weekly = rendered(f"{EVERYTHING},backup.overdueHours=170")["PrometheusRule/a3"]["spec"]
+    for spec, hours in ((rules, 26), (weekly, 170)):
+        (rule,) = [rule for group in spec["groups"] for rule in group["rules"] if rule.get("alert") == "A3BackupOverdue"]
+        check(rule["expr"].endswith(f"> {hours} * 3600"), f"A3BackupOverdue exists once, and fires after {hours} hours")
 
 
 def test_chart() -> None:
@@ -100,7 +89,7 @@ def test_chart() -> None:
         originals = {f"a3-{file.name}": file.read_text() for file in pathlib.Path(ROOT, "grafana", "dashboards").iterdir()}
         check(packaged == originals, f"the packaged chart contains the {len(originals)} dashboards from grafana/")
         settings_are_valid(objects, folder)
-        alerts_fire(objects["PrometheusRule/a3"]["spec"], folder)
+        alerts_load(objects["PrometheusRule/a3"]["spec"], folder)
 
 
 def test_probe() -> None:

@@ -96,16 +96,18 @@ def instance(node):
 class Prometheus:
     """Scrapes the nodes every second, and two other jobs: itself, and a port on which nothing listens."""
 
-    def __init__(self, cluster):
+    def __init__(self, cluster, token_file=None, interval="1s"):
         self.folder = cluster.folder
         self.port, closed = free_ports(2)
         self.client = Client(self.port)
         jobs = {"a3": [*map(instance, cluster.nodes)], "itself": [f"127.0.0.1:{self.port}"], "closed": [f"127.0.0.1:{closed}"]}
         config = {
-            "global": {"scrape_interval": "1s", "scrape_timeout": "1s", "evaluation_interval": "1s"},
+            "global": {"scrape_interval": interval, "scrape_timeout": interval, "evaluation_interval": "1s"},
             "rule_files": [os.path.join(RULES, "*.yml")],
             "scrape_configs": [{"job_name": job, "static_configs": [{"targets": targets}]} for job, targets in jobs.items()],
         }
+        if token_file:
+            config["scrape_configs"][0]["authorization"] = {"credentials_file": token_file}
         with open(os.path.join(self.folder, "prometheus.yml"), "w") as file:
             json.dump(config, file)
         self.start()
