@@ -12,7 +12,7 @@ import subprocess
 import tempfile
 from typing import Any
 
-from cluster import ROOT, Failed, check, conda, debian, note, program, python_with, run
+from cluster import ROOT, Failed, check, conda, debian, program, python_with, run
 
 CHART = os.path.join(ROOT, "packaging", "helm")
 EVERYTHING = (
