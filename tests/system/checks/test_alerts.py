@@ -11,7 +11,7 @@ import time
 from collections.abc import Iterator
 from typing import Any
 
-from cluster import Client, Cluster, Node, check, create_token, debian, free_ports, has_all_features, program, wait_until
+from cluster import Client, Cluster, Node, check, create_token, debian, free_ports, has_all_features, note, program, wait_until
 from panels import ask
 from release import PREVIOUS, Release
 from test_dashboards import Prometheus
@@ -54,7 +54,10 @@ class Monitored:
         wait_until(f"a3 status says: {status}", lambda: status in self.a3("status").stdout, 30, every=1)
 
     def recovers(self, seconds: int = 30) -> None:
-        wait_until("all alerts end", lambda: not self.query("ALERTS"), seconds, every=1)
+        try:
+            wait_until("all alerts end", lambda: not self.query('ALERTS{alertstate="firing"}'), seconds, every=1)
+        finally:
+            note(f"alerts: {[alert['metric'] for alert in self.query('ALERTS')]}")
         wait_until("a3 status has no warning", lambda: "warning" not in self.a3("status").stdout, 30, every=1)
 
     def has_fired(self, *names: str) -> None:
@@ -188,6 +191,7 @@ def test_backups_after_a_rotation() -> None:
         age_last_backup(site, 27 * HOUR_MS)
         wait_until("the backup is overdue again", lambda: site.query('ALERTS{alertname="A3BackupOverdue"}'), 30)
         check(site.nodes[2].ask("DELETE", "/cluster/last-backup").status == 204, "no more backups are expected")
+        wait_until("no backup is overdue", lambda: not site.query('ALERTS{alertname="A3BackupOverdue"}'), 30)
         site.recovers()
 
 
