@@ -98,8 +98,9 @@ test("a listing asks for an upgrade if the node cannot reverse it", async (t) =>
 
 test("a damaged key is left out only if it has been deleted", async (t) => {
   const address = await serve(t, ({ url }, response) => {
-    const headers = { "Content-Type": "application/json", "X-Request-Id": "1" };
     const prefix = new URLSearchParams(url.split("?")[1]).get("prefix");
+    const type = prefix ? "application/json" : "application/problem+json";
+    const headers = { "Content-Type": type, "X-Request-Id": "1" };
     if (url.startsWith("/kv/deleted")) headers["A3-Version"] = "0000000000000001-1-0";
 
     response.writeHead(prefix ? 200 : 404, headers);
