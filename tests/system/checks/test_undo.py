@@ -15,7 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
-from cluster import Cluster, Node, check, debian, note, program, run, wait_until
+from cluster import ROOT, Cluster, Node, check, debian, note, program, run, wait_until
 from load import store_many
 from release import PREVIOUS, Release
 from shops import PRICE, Customer, Shop, Worker, decided, log_in
@@ -218,8 +218,8 @@ def test_purged(cluster: Cluster) -> None:
         a3("restore", "backups")
 
 
-def open_shop(node: Node) -> list[Worker]:
-    shop = Shop("fastapi", pathlib.Path.cwd())
+def open_shop(node: Node, tree: pathlib.Path = pathlib.Path(ROOT)) -> list[Worker]:
+    shop = Shop("fastapi", pathlib.Path.cwd(), tree)
     assert node.put("flags/shop", FLAGS).ok and node.put("stock/mug", "10000").ok and node.put("leaders/shipping", "", ttl="1ms").ok
     return [Worker(shop, {}) for _ in range(2)]
 
@@ -258,13 +258,19 @@ def test_shop_mistake(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("version", ["current", PREVIOUS])
-def test_shop_loss(tmp_path: pathlib.Path, version: str) -> None:
+def test_shop_loss(tmp_path: pathlib.Path, tmp_path_factory: pytest.TempPathFactory, version: str) -> None:
     """All nodes are lost and restored while a shop keeps running."""
     os.chdir(tmp_path)
-    old = program() if version == "current" else Release(version, tmp_path).program
+    old, tree = program(), pathlib.Path(ROOT)
+    if version != "current":
+        # The current package cannot hold an election on the nodes of that release.
+        release = Release(version, tmp_path_factory.mktemp("release"))
+        release.sources("examples")
+        old, tree = release.program, release.clients().parent
+
     with Cluster(rf=3, executable=old, REQUEST_TIMEOUT="10s") as cluster:
         node = use(cluster)
-        workers = open_shop(node)
+        workers = open_shop(node, tree)
         ports, issued = [worker.port for worker in workers], []
 
         def buy(cookie: dict[str, str], order: int) -> None:

@@ -16,17 +16,17 @@ PRICE = 12
 
 
 class Shop:
-    """Installs a shop into a directory, and makes that the working directory."""
+    """Installs a shop into a directory, and makes that the working directory. The shop and its package come from `tree`."""
 
-    def __init__(self, name: str, folder: pathlib.Path) -> None:
-        shutil.copytree(pathlib.Path(ROOT, "examples", name), folder, ignore=LEFT_BY_TOOLS, dirs_exist_ok=True)
+    def __init__(self, name: str, folder: pathlib.Path, tree: pathlib.Path = pathlib.Path(ROOT)) -> None:
+        shutil.copytree(tree / "examples" / name, folder, ignore=LEFT_BY_TOOLS, dirs_exist_ok=True)
         os.chdir(folder)
         if name == "fastapi":
-            python = python_app(folder, "-r", "requirements.txt")
+            python = python_app(folder, "-r", "requirements.txt", clients=tree / "clients")
             self.serve = [python, "-m", "uvicorn", "shop:app", "--timeout-graceful-shutdown", "1", "--no-access-log"]
             self.test = [python, "-m", "pytest"]
         else:
-            node_app(folder)
+            node_app(folder, clients=tree / "clients")
             self.serve, self.test = ["node", "server.js"], ["npm", "test"]
 
 
