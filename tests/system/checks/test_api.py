@@ -129,6 +129,14 @@ def one_kind_of_patch(case):
         query.setdefault("ttl", "1h")
 
 
+def only_a_create_waits(case):
+    conditions = {name.lower(): value for name, value in (case.headers or {}).items() if name.lower().startswith("if-")}
+    if conditions != {"if-none-match": "*"}:
+        case.query.pop("wait", None)
+    if "wait" not in case.query:
+        case.query.pop("ticket", None)
+
+
 @schemathesis.hook
 def after_call(context, case, response):
     # A value is any bytes, even if its type is JSON. The schema of that type describes only view=record.
@@ -146,6 +154,8 @@ def map_case(context, case):
         for name, ms in (("A3-Not-Before", 0), ("A3-Deadline", 2**45)):
             if name in case.headers:
                 case.headers[name] = str(ms)
+    if case.query and case.method.upper() == "PUT" and case.operation.path == "/kv/{key}" and case.meta.generation.mode.is_positive:
+        only_a_create_waits(case)
     is_write = case.method.upper() in ("PUT", "DELETE")
     if is_write and case.query and any(name.lower() in REGISTER for name in case.headers or {}):
         if case.query.get("consistency") in ("one", "all"):
@@ -166,9 +176,9 @@ def map_case(context, case):
         # It must name a column of the body, which no description can say.
         case.query.pop("key_column", None)
     if case.query and re.fullmatch("[A-Za-z0-9_-]{6,1500}", str(case.query.get("cursor"))):
-        # A node made it, or it is none; and it is not for use beside a key.
+        # A node made it, or it is none; and it is not for use beside a key, or in the other direction.
         case.query["cursor"] = CURSOR
-        if "after" in case.query:
+        if "after" in case.query or "reverse" in case.query:
             del case.query["cursor"]
     return case
 """
