@@ -22,9 +22,11 @@ impl SqliteStore {
         seed: TokenSeed,
         sole_slots: SlotSet,
     ) -> BoxStream<'static, Result<u64, StoreError>> {
-        let (pool, writes) = (Arc::clone(&self.read_pool), Arc::clone(&self.write_queue));
+        let pool = Arc::clone(&self.read_pool);
+        let writes = Arc::clone(&self.write_queue);
         let steps = stream::try_unfold(Some(CheckStep::FIRST), move |step| {
-            let (pool, writes) = (Arc::clone(&pool), Arc::clone(&writes));
+            let pool = Arc::clone(&pool);
+            let writes = Arc::clone(&writes);
             async move {
                 let Some(step) = step else { return Ok(None) };
                 run_step(&pool, &writes, seed, sole_slots, step).await.map(Some)
@@ -39,7 +41,8 @@ impl SqliteStore {
             Ok(rebuild::safe_disposals(conn, has_peers))
         });
 
-        let (writes, status) = (Arc::clone(&self.write_queue), Arc::clone(&self.status));
+        let writes = Arc::clone(&self.write_queue);
+        let status = Arc::clone(&self.status);
         async move {
             for disposal in checks.await? {
                 match submit_mutation(&writes, Mutation::RebuildKeyList(seed, disposal)).await {
