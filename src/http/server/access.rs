@@ -143,7 +143,7 @@ pub(in crate::http) struct AccessCheck {
     /// Whether requests without a token are allowed, too.
     is_token_optional: bool,
     requests_without_token: Counter,
-    /// The counters of each token name. Only tokens that the cluster has issued may get here.
+    /// The counters of each token name. Tokens of an unknown CA must not get here.
     usage: SeriesByName<TokenCounters>,
     /// Caches signature checks. It is keyed by the token's SHA-256, because comparing the secret
     /// itself would allow a timing attack.

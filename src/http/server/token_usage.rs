@@ -9,7 +9,7 @@ metrics::table! {
         token: &[OTHER_NAMES];
     REFUSALS: Counter = "a3_token_refusals_total",
         "Number of requests refused because their token is no longer valid or lacks the \
-         permission, by token name. Tokens that the cluster never issued are not counted.",
+         permission, by token name. Tokens of an unknown CA are not counted.",
         token: &[OTHER_NAMES];
     BYTES: Counter = "a3_token_bytes_total",
         "Size of request and response bodies in bytes, by token name.",
