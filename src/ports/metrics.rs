@@ -123,7 +123,7 @@ fn label_combinations(metric: &Metric) -> Vec<Vec<(&'static str, &'static str)>>
 
 /// Maximum number of names that get their own series, because a series can never be removed.
 const NAMES_MAX: usize = 64;
-/// The label value that all names after the first [`NAMES_MAX`] share.
+/// The label value that all names after the first `NAMES_MAX` share.
 pub const OTHER_NAMES: &str = "(other)";
 
 /// A bounded number of series whose label is a name that users choose.
