@@ -259,6 +259,14 @@ groups:
           runbook_url: docs/runbooks/stamps-refused.md
   - name: a3-membership
     rules:
+      - alert: A3NodeAlone
+        expr: job_instance:a3_node_alone:count{job="a3"}
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: '{{ $labels.instance }} has formed a cluster of its own'
+          description: 'The clients of {{ $labels.instance }} do not see the keys of the other nodes. It has probably started without SEEDS on an empty data directory.'
+          runbook_url: docs/runbooks/node-alone.md
       - alert: A3EpochsDiffer
         expr: max by (job) (a3_topology_epoch{job="a3"}) - min by (job) (a3_topology_epoch{job="a3"} > 0) > 0
         for: 5m
@@ -277,7 +285,7 @@ groups:
       - alert: A3MeshPeerDisconnected
         expr: >-
           a3_mesh_peer_connected{job="a3"} == 0
-          unless on (job) (up{job="a3"} == 0 or job:a3_nodes_missing:count{job="a3"} > 0)
+          unless on (job) (up{job="a3"} == 0 or job:a3_nodes_missing:count{job="a3"} > 0 or job_instance:a3_node_alone:count{job="a3"})
         for: 5m
         labels: {severity: warning}
         annotations:

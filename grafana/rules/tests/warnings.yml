@@ -172,3 +172,29 @@ tests:
     alert_rule_test:
       - {eval_time: 4m30s, alertname: A3SettingUnsafe, exp_alerts: []}
       - {eval_time: 7m, alertname: A3SettingUnsafe, exp_alerts: []}
+  - name: A3NodeAlone fires after a minute, instead of the alert for disconnected peers, and ends
+    interval: 1m
+    input_series:
+      - {series: 'a3_mesh_peer_connected{job="a3", instance="n1", peer="n2"}', values: '1 stale _x8 1x5'}
+      - {series: 'a3_mesh_peer_connected{job="a3", instance="n2", peer="n1"}', values: '1 0x8 1x5'}
+      - {series: 'a3_node_ready{job="a3", instance="n1"}', values: '1x15'}
+      - {series: 'a3_node_ready{job="a3", instance="n2"}', values: '1x15'}
+    alert_rule_test:
+      - {eval_time: 1m30s, alertname: A3NodeAlone, exp_alerts: []}
+      - eval_time: 2m
+        alertname: A3NodeAlone
+        exp_alerts:
+          - exp_labels: {severity: critical, job: a3, instance: n1}
+            exp_annotations:
+              summary: 'n1 has formed a cluster of its own'
+              description: 'The clients of n1 do not see the keys of the other nodes. It has probably started without SEEDS on an empty data directory.'
+              runbook_url: docs/runbooks/node-alone.md
+      - {eval_time: 8m, alertname: A3MeshPeerDisconnected, exp_alerts: []}
+      - {eval_time: 10m, alertname: A3NodeAlone, exp_alerts: []}
+  - name: A3NodeAlone stays quiet for a single node, and for one that waits to join it
+    interval: 1m
+    input_series:
+      - {series: 'a3_node_ready{job="a3", instance="n1"}', values: '1x10'}
+      - {series: 'a3_node_ready{job="a3", instance="n2"}', values: '0x10'}
+    alert_rule_test:
+      - {eval_time: 5m, alertname: A3NodeAlone, exp_alerts: []}

@@ -11,7 +11,7 @@ import time
 from collections.abc import Iterator
 from typing import Any
 
-from cluster import Client, Cluster, Node, check, create_token, debian, free_ports, has_all_features, note, program, wait_until
+from cluster import Client, Cluster, Node, check, create_token, debian, free_ports, has_all_features, note, program, run, wait_until
 from panels import ask
 from release import PREVIOUS, Release
 from test_dashboards import Prometheus
@@ -236,6 +236,39 @@ def test_unmounted_volume() -> None:
 
         site.cluster.restart(node)
         site.recovers()
+
+
+def test_lost_disk_without_seeds(tmp_path: pathlib.Path) -> None:
+    """A node that has lost its disk and knows no other forms its own cluster. A secured one would refuse Prometheus instead."""
+    debian("prometheus", "promtool")
+    with Cluster(rf=3) as cluster:
+        node, other, _ = cluster.nodes
+        prometheus = Prometheus(cluster, interval="5s")
+
+        def firing() -> list[tuple[str, str]]:
+            found = ask(prometheus.client, "/api/v1/query", query='ALERTS{alertstate="firing"}')["result"]
+            return [(alert["metric"]["alertname"], alert["metric"].get("instance")) for alert in found]
+
+        check(node.put("old", b"1", consistency="all").ok, "a key is stored")
+        node.stop()
+        shutil.move(node.data, tmp_path / "volume")
+        node.start(SEEDS="", CLUSTER_SIZE="1", REPLICATION_FACTOR="1").wait_ready()
+        check(node.get("old").status == 404 and node.put("new", b"2").ok, "the node serves an empty cluster")
+
+        wait_until("the alert fires", lambda: ("A3NodeAlone", f"127.0.0.1:{node.http}") in firing(), 120, every=1)
+        status = subprocess.run([program(), "status", "--host", other.url], capture_output=True, text=True, check=False)
+        check("leads to another cluster" in status.stdout, f"a3 status agrees on the other nodes: {status.stdout}")
+
+        stray = str(tmp_path / "stray.ndjson")
+        run(program(), "export", stray, "--host", node.url)
+        node.stop()
+        shutil.move(node.data, tmp_path / "aside")
+        shutil.move(tmp_path / "volume", node.data)
+        node.start()
+        cluster.wait_ready()
+        run(program(), "import", stray, "--if-absent", "--host", node.url)
+        check((node.get("old").body, other.get("new").body) == (b"1", b"2"), "the runbook keeps the keys of both clusters")
+        wait_until("all alerts end", lambda: not firing(), 60, every=1)
 
 
 def test_settings() -> None:
