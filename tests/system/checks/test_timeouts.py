@@ -51,6 +51,8 @@ def fallback_requests(cluster: Cluster) -> int:
     return int(sum(node.metric("a3_stand_ins_total") for node in cluster.nodes))
 
 
+# On a saturated machine, the nodes of a new cluster can disagree on the proposer, which leaves an increment's outcome unknown.
+@pytest.mark.alone
 @pytest.mark.parametrize("rf", [2, 3])
 @pytest.mark.parametrize("disk", DISKS, ids=str)
 def test_slow_disk(disk: Disk, rf: int) -> None:
