@@ -87,5 +87,5 @@ CASES = {
 # These flood the nodes, or measure speed or memory.
 ALONE = {
     "cost", "drift", "goodput", "greedy", "large", "listing-million", "loaded", "many-batches", "memory", "memory-256", "memory-1024",
-    "million", "pressure", "sick", "slow-transfers", "watch-crowd",
+    "million", "pressure", "room", "sick", "slow-transfers", "watch-crowd",
 }
