@@ -19,11 +19,14 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
 
+import pytest
 from a3_store.testing import Cluster
 from apps.adapter_model import Call, Faults, violation
 from cluster import check, note, program
 from packages import CLIENTS, node_app, python_app
 from release import Release
+
+pytestmark = pytest.mark.alone
 
 PROCESSES_PER_LANGUAGE = 3
 PHASES = ("healthy", "kill", "heal", "pause", "heal")
