@@ -260,7 +260,7 @@ groups:
   - name: a3-membership
     rules:
       - alert: A3NodeAlone
-        expr: job_instance:a3_node_alone:count{job="a3"}
+        expr: job_instance:a3_node_alone:bool{job="a3"} == 1
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -285,7 +285,7 @@ groups:
       - alert: A3MeshPeerDisconnected
         expr: >-
           a3_mesh_peer_connected{job="a3"} == 0
-          unless on (job) (up{job="a3"} == 0 or job:a3_nodes_missing:count{job="a3"} > 0 or job_instance:a3_node_alone:count{job="a3"})
+          unless on (job) (up{job="a3"} == 0 or job:a3_nodes_missing:count{job="a3"} > 0 or job_instance:a3_node_alone:bool{job="a3"} == 1)
         for: 5m
         labels: {severity: warning}
         annotations:

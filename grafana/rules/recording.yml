@@ -26,11 +26,12 @@ groups:
         expr: |-
           max by (job) (count by (job, instance) (a3_mesh_peer_connected{job="a3"})) + 1
             - count by (job) (up{job="a3"})
-      # Only for a node that serves as a cluster of one, although other nodes of the job serve too.
-      - record: job_instance:a3_node_alone:count
+      # 1 for a node that serves as a cluster of one, although other nodes of the job serve too.
+      - record: job_instance:a3_node_alone:bool
         expr: |-
           (sum by (job, instance) (a3_node_ready{job="a3"}) == 1 unless on (job, instance) a3_mesh_peer_connected{job="a3"})
             and on (job) job:a3_nodes_ready:sum{job="a3"} > 1
+            or 0 * sum by (job, instance) (a3_node_ready{job="a3"})
       - record: job:a3_hints_pending:sum
         expr: sum by (job) (a3_hints_pending{job="a3"}) or sum by (job) (a3_hints_oldest_age_seconds{job="a3"}) * 0
       # 1 where each node has keys in proportion to its slots, 2 where a node has twice its share.
