@@ -1,4 +1,4 @@
-"""Builds the Debian package and tests it in a container with systemd: install, start, crash, upgrade, remove, purge.
+"""Builds the Debian package and tests it in a container with systemd: install, start, crash, back up, upgrade, remove, purge.
 
 Needs root, and installs its dependencies from Debian. Set A3_BINARY to package an existing build.
 """
@@ -16,6 +16,9 @@ from packages import build
 EXPOSURE_MAX = 2.0
 UNIT = "/lib/systemd/system/a3.service"
 DATA = "/var/lib/a3"
+BACKUPS = "/var/lib/a3-backups"
+ENABLED_TIMER = "/etc/systemd/system/timers.target.wants/a3-backup.timer"
+TIMER_STAMPS = "/var/lib/systemd/timers"
 ENV = "/etc/a3/a3.env"
 PACKAGE = "/package.deb"
 
@@ -26,9 +29,9 @@ class Machine(Container):
     def has(self, path: str) -> bool:
         return os.path.lexists(self.path(path))
 
-    def state(self, name: str) -> str:
-        """Returns a property of the systemd service."""
-        return self.run("systemctl", "show", "--value", "--property", name, "a3").strip()
+    def state(self, name: str, unit: str = "a3") -> str:
+        """Returns a property of a systemd unit."""
+        return self.run("systemctl", "show", "--value", "--property", name, unit).strip()
 
     def wait_for(self, name: str, value: str, seconds: float = 20) -> None:
         try:
@@ -83,12 +86,28 @@ def check_service(machine: Machine) -> None:
     machine.run("bash", "-c", f"sed -i /WEIGHT=none/d {ENV}; systemctl start a3")
 
 
+def check_nightly_backup(machine: Machine) -> None:
+    """Follows "Nightly backups" in docs/operations/backups.md."""
+    check(machine.state("UnitFileState", "a3-backup.timer") == "disabled", "the backup timer is not enabled by the package")
+    machine.run("systemctl", "start", "a3-backup")
+    machine.run("a3", "backup", "--verify", BACKUPS)
+    check(machine.run("stat", "--format", "%U %a", BACKUPS).split() == ["a3", "700"], "only the service's user can open the backups")
+
+    # The timer keeps the time of its last run in this file, and catches up on a night that it has missed.
+    machine.path(TIMER_STAMPS).mkdir(exist_ok=True)
+    machine.run("touch", "--date", "2 days ago", f"{TIMER_STAMPS}/stamp-a3-backup.timer")
+    machine.run("systemctl", "enable", "--now", "a3-backup.timer")
+    wait_until("the timer has made a second backup", lambda: len(list(machine.path(BACKUPS).glob("*/manifest.json"))) == 2, 60)
+    check(machine.state("NextElapseUSecRealtime", "a3-backup.timer") != "", "the timer catches up, and waits for the next night")
+
+
 def check_upgrade(machine: Machine) -> None:
     old_pid = machine.state("MainPID")
     machine.run("dpkg", "--install", PACKAGE)
     check(machine.state("MainPID") not in ("0", old_pid), "an upgrade restarts the node")
     machine.wait_for("StatusText", "serves")
     check("ZONE=here" in machine.path(ENV).read_text(), "the upgrade preserves the settings")
+    check(machine.state("ActiveState", "a3-backup.timer") == "active", "the upgrade keeps the backup timer running")
     machine.check_value("upgraded")
     machine.run("systemctl", "stop", "a3")
     check(machine.state("Result") == "success", "the service stops with exit code 0")
@@ -105,6 +124,7 @@ def check_removal(machine: Machine) -> None:
     machine.check_value("reinstalled")
     machine.run("dpkg", "--purge", "a3-store")
     check(not machine.has(DATA) and not machine.has("/etc/a3"), "purging the package deletes the data and settings")
+    check(machine.has(BACKUPS) and not machine.has(ENABLED_TIMER), "it disables the timer, and keeps the backups")
 
 
 def test_package(tmp_path: pathlib.Path) -> None:
@@ -120,7 +140,7 @@ def test_package(tmp_path: pathlib.Path) -> None:
     try:
         machine.path(PACKAGE).write_bytes(package.read_bytes())
         machine.run("apt-get", "install", "--yes", "--no-install-recommends", PACKAGE)
-        for part in (check_installed, check_service, check_upgrade, check_removal):
+        for part in (check_installed, check_service, check_nightly_backup, check_upgrade, check_removal):
             part(machine)
     finally:
         machine.close()
