@@ -7,14 +7,17 @@ import { eventually, numbered, serve } from "./helpers.mjs";
 
 const CODES = { 400: "bad-request", 409: "no-turn", 412: "condition-failed", 503: "overloaded" };
 
-/** Starts a node that answers with these statuses and then with 200. It ignores a request for null. */
+/**
+ * Starts a node that answers with these statuses and then with 200. It ignores a request for null,
+ * and delays its answer for a promise of a status.
+ */
 async function fakeNode(t, statuses, detail = "") {
   const requests = [];
-  const address = await serve(t, (request, response) => {
+  const address = await serve(t, async (request, response) => {
     const query = Object.fromEntries(new URL(request.url, "http://node").searchParams);
     requests.push({ ...query, method: request.method, id: request.headers["idempotency-key"], socket: request.socket });
 
-    const [status = 200] = statuses.splice(0, 1);
+    const status = statuses.length ? await statuses.shift() : 200;
     if (!status) return;
     if (status < 400) return response.writeHead(status, { "A3-Version": "1-1-0" }).end();
 
@@ -112,14 +115,18 @@ test("waiters beyond the client's limit do not delay a free lock", async (t) => 
 });
 
 test("waiters beyond the client's limit do not jump the line, and only the first of a key asks", async (t) => {
-  const { address, requests } = await fakeNode(t, [...Array(128).fill(null), 409, 409, 409]);
+  let answerFirst;
+  const firstAnswer = new Promise((resolve) => (answerFirst = resolve));
+  const { address, requests } = await fakeNode(t, [...Array(128).fill(null), firstAnswer, 409, 409]);
   const store = connect(address, { timeout: 30, attemptTimeout: 30 });
   const waiters = Promise.allSettled(numbered("busy", 128).map((key) => store.lock(key, () => {})));
   await eventually(() => requests.length === 128);
 
   const order = [];
   const lock = (name, options) => store.lock("report", () => order.push(name), options);
-  const outcomes = await Promise.allSettled([lock("a"), lock("impatient", { wait: 0.06 }), lock("b"), lock("c")]);
+  // "a" stays at the front until the impatient waiter has given up, however fast the machine is.
+  const impatient = () => lock("impatient", { wait: 0.06 }).finally(() => answerFirst(409));
+  const outcomes = await Promise.allSettled([lock("a"), impatient(), lock("b"), lock("c")]);
   const creates = requests.slice(128).filter(({ method }) => method === "PUT");
   await store.close();
   await waiters;
