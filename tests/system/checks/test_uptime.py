@@ -52,20 +52,20 @@ def test_cleaner(tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch) -> Non
 
 @pytest.mark.alone
 def test_tombstones() -> None:
-    """Listings of other prefixes overtake the workers that poll a queue full of tombstones."""
-    with Cluster(1, rf=1, REQUEST_TIMEOUT="60s") as cluster, concurrent.futures.ThreadPoolExecutor(32) as workers:
+    """Workers that poll a queue full of tombstones find its job on the first page, and other listings go on."""
+    with Cluster(1, rf=1, REQUEST_TIMEOUT="4s") as cluster, concurrent.futures.ThreadPoolExecutor(32) as workers:
         node = cluster.nodes[0]
-        delete_many(node, 100_000)
+        delete_many(node, 300_000)
+        assert node.put("queue/job", b"todo").ok
         assert node.put("flags/dark-mode", b"on").ok
 
-        polls = [workers.submit(node.ask, "GET", "/kv?prefix=queue/&limit=1", timeout=120) for _ in range(32)]
-        longest_wait = 0
-        while (finished := sum(poll.done() for poll in polls)) < len(polls):
-            assert b"flags/dark-mode" in node.ask("GET", "/kv?prefix=flags/&limit=1", timeout=120).body
-            longest_wait = max(longest_wait, sum(poll.done() for poll in polls) - finished)
+        # If the polls read every tombstone, they would reach the timeout and return short pages.
+        polls = [workers.submit(node.ask, "GET", "/kv?prefix=queue/&limit=1") for _ in range(32)]
+        while not all(poll.done() for poll in polls):
+            assert b"flags/dark-mode" in node.ask("GET", "/kv?prefix=flags/&limit=1").body
 
-        assert all(poll.result().ok for poll in polls)
-        check(longest_wait < len(polls) // 2, f"a listing waited for at most {longest_wait} of {len(polls)} polls")
+        found = sum(b"queue/job" in poll.result().body for poll in polls)
+        check(found == len(polls), f"{found} of {len(polls)} polls found the job")
 
 
 def test_scrub_during_writes() -> None:
