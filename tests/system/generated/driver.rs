@@ -37,7 +37,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
 
     let prefix = Some("app/");
     let page =
-        kv_api::list_keys(node, prefix, None, None, None, None, None, None, None, None).await?;
+        kv_api::list_keys(node, prefix, None, None, None, None, None, None, None, None, None, None)
+            .await?;
     for item in page.items {
         println!("list {}", item.key);
     }
@@ -48,7 +49,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         operation(OperationName::Merge, "app/flags", Some(json!({"size": 2}))),
         operation(OperationName::Get, "city", None),
     ];
-    let batch = kv_api::batch(node, Batch::new(operations), None, None, None, None).await?;
+    let batch = kv_api::batch(node, Batch::new(operations), None, None, None, None, None).await?;
     let city = batch.results[3].record.as_ref().ok_or("no record")?;
     println!("batch {} {}", batch.done, city.value.as_ref().ok_or("no value")?);
     Ok(())
@@ -64,8 +65,8 @@ async fn put(
     let file = Some("value".into());
 
     kv_api::put_value(
-        node, GREETING, None, None, None, None, if_match, None, None, None, None, None, None, None,
-        file,
+        node, GREETING, None, None, None, None, None, None, if_match, None, None, None, None, None,
+        None, None, file,
     )
     .await
 }
