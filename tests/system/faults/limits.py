@@ -9,6 +9,8 @@ import time
 from cluster import Cluster, Failed, aim, check, program, say, wait_until
 from load import Load, bench, store_keys
 
+from .listing import anon_mib
+
 
 def slow(_options):
     """300 connections that never finish their headers and 300 that never finish a body are cut; others are served."""
@@ -63,13 +65,15 @@ def evict_from_page_cache(path):
 
 
 def memory(options):
-    """An idle node needs at most 32 MiB; memory stays flat over many requests with nobody scraping."""
+    """An idle node allocates at most 10 MiB; memory stays flat over many requests with nobody scraping."""
     # Linux maps more of a program that was just written, including pages that never run. That adds about 2 MiB.
     evict_from_page_cache(program())
     with Cluster(rf=2) as cluster:
         time.sleep(3)
-        idle = [node.rss_mib() for node in cluster.nodes]
-        check(max(idle) <= 32, f"idle nodes hold {', '.join(f'{mib:.1f}' for mib in idle)} MiB, at most 32 allowed")
+        allocated, resident = max(map(anon_mib, cluster.nodes)), max(node.rss_mib() for node in cluster.nodes)
+        check(allocated <= 10, f"an idle node has allocated {allocated:.1f} MiB, at most 10 allowed")
+        # The rest are the program's pages, which grow with the binary, and which the system can take back.
+        aim(resident <= 32, f"an idle node holds {resident:.1f} MiB with the program's pages; the aim is 32")
         # Use few keys, so that the data does not grow: the database is mapped into memory.
         keys, done, failed, samples = 5000, 0, 0, []
         ports = [node.http for node in cluster.nodes]
