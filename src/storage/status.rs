@@ -3,14 +3,11 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
 use a3_ports::{Clock, StoreError};
-use a3_types::limits::transfer_time;
 use a3_types::{DiskFault, Hlc};
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::watch;
-use tokio::time::Instant;
 
 use super::engine::BatchTime;
 use super::metrics::Metrics;
@@ -32,8 +29,6 @@ pub(crate) struct StoreStatus {
     is_at_watermark: AtomicBool,
     injected_fault: Mutex<Option<DiskFault>>,
     fault_changed: Condvar,
-    /// When the running commit is expected to finish, judging by its size.
-    expected_commit_end: Mutex<Option<Instant>>,
     /// Whether other members also store these records, in which case a damaged database is rebuilt
     /// instead of served.
     has_other_replicas: AtomicBool,
@@ -57,7 +52,6 @@ impl StoreStatus {
             is_at_watermark: AtomicBool::new(false),
             injected_fault: Mutex::new(None),
             fault_changed: Condvar::new(),
-            expected_commit_end: Mutex::new(None),
             has_other_replicas: AtomicBool::new(false),
             damage: OnceLock::new(),
         }
@@ -155,20 +149,6 @@ impl StoreStatus {
 
     pub(crate) fn subscribe_to_failure(&self) -> watch::Receiver<Option<StoreError>> {
         self.failure.subscribe()
-    }
-
-    pub(crate) fn on_commit_start(&self, bytes: usize) {
-        *self.expected_commit_end.lock() = Some(Instant::now() + transfer_time(bytes));
-    }
-
-    pub(crate) fn on_commit_end(&self) {
-        *self.expected_commit_end.lock() = None;
-    }
-
-    /// Returns how far the running commit is past its expected finish time, or zero if it is not
-    /// late.
-    pub(crate) fn commit_delay(&self) -> Duration {
-        self.expected_commit_end.lock().map_or(Duration::ZERO, |due| due.elapsed())
     }
 
     pub(crate) fn fault(&self) -> Option<DiskFault> {

@@ -165,10 +165,11 @@ impl WriterThread {
 
         let now = self.status.now();
         let started_at = Instant::now();
-        self.status.on_commit_start(mutations.clone().map(Mutation::content_bytes).sum());
+        let written_bytes: usize = mutations.clone().map(Mutation::content_bytes).sum();
+        self.engine.commit_timer.start(written_bytes as u64);
         self.status.wait_while_frozen();
         let result = self.engine.apply_up_to(BATCH_BYTES_MAX, now, mutations);
-        self.status.on_commit_end();
+        self.engine.commit_timer.stop();
         // Release the batch's memory reservations, because each reply reserves its own memory when
         // it is sent.
         drop(memory);

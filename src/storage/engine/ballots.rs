@@ -9,11 +9,10 @@
 
 use a3_ports::{Refusal, ReplicaReply};
 use a3_protocol::register::{self as rules, stub};
-use a3_types::{Accepted, Ballot, Key, Promise, Register, ResultId, Slot};
+use a3_types::{Accepted, Ballot, Key, Promise, Record, Register, ResultId, Slot};
 
 use super::{Batch, MutationOutcome};
-use crate::tables::record;
-use crate::tables::register::{self, RegisterHead, RegisterReadError};
+use crate::tables::register::{self, AcceptedRow, RegisterHead, RegisterReadError};
 
 impl Batch<'_> {
     /// Handles a Paxos prepare: promises the ballot, and returns the accepted state and the stored
@@ -72,6 +71,19 @@ impl Batch<'_> {
         }
     }
 
+    /// Counts an accepted state's large value, if it has one.
+    pub(super) fn count_accepted_value(
+        &self,
+        slot: Slot,
+        key: &Key,
+        state: Option<&AcceptedRow>,
+    ) -> rusqlite::Result<()> {
+        if state.is_some_and(|state| state.large_value_id.is_some()) {
+            self.count_register_value(slot, key)?;
+        }
+        Ok(())
+    }
+
     fn promise(
         &mut self,
         slot: Slot,
@@ -90,12 +102,13 @@ impl Batch<'_> {
             return Ok(ReplicaReply::Preempted { promised });
         }
 
+        self.count_accepted_value(slot, key, state.as_ref())?;
         let mut accepted = state
             .as_ref()
             .map(|state| register::load_accepted(conn, slot, key, state))
             .transpose()?;
         let record = register::intact_record(
-            record::load(conn, slot, key)?,
+            self.load_record(slot, key)?,
             "checksum mismatch in the register's record",
         )
         .inspect_err(|_| self.engine.counters.on_write_rejected(slot))?;
@@ -137,6 +150,7 @@ impl Batch<'_> {
         }
 
         let stub = self.stub_if_redundant(slot, key, accepted)?;
+        self.count_accepted_value(slot, key, previous.as_ref())?;
         register::put_accepted(conn, slot, key, stub.as_ref().unwrap_or(accepted), next, previous)?;
         Ok(ReplicaReply::Accepted)
     }
@@ -156,6 +170,8 @@ impl Batch<'_> {
         if let Some(newer) = other.accepted.as_ref().filter(|theirs| Some(theirs.ballot) > ballot) {
             let stub = self.stub_if_redundant(slot, key, newer)?;
             let newer = stub.as_ref().unwrap_or(newer);
+            self.count_touched(newer.record.as_ref().map_or(0, Record::content_bytes) as u64);
+            self.count_accepted_value(slot, key, state.as_ref())?;
             register::put_accepted(conn, slot, key, newer, promised_ballot, state)?;
         } else {
             register::put_promise(conn, slot, key, promised_ballot, state.as_ref())?;

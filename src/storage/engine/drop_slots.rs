@@ -56,7 +56,7 @@ impl Batch<'_> {
             (registers, has_more) = next_registers(conn, slot)?;
             dropped += registers.len() as u64;
             for register in &registers {
-                self.count_touched(register.large_bytes);
+                self.count_stored(register.large_bytes);
                 drop_register(conn, slot, register)?;
             }
         }
@@ -224,6 +224,10 @@ impl Batch<'_> {
         let mut removed = 0;
 
         for (stored_slot, raw_key) in rows {
+            if let Ok(key) = Key::new(raw_key.clone()) {
+                self.count_stored(row::large_value_len(conn, slot, &key) as u64);
+            }
+
             let primary_key = params![stored_slot, raw_key];
             let size = conn.prepare_cached(row::SELECT_RECORD)?.query_row(primary_key, |row| {
                 let is_in_own_slot = i64::from(seed.token(raw_key).slot().0) == *stored_slot;

@@ -27,9 +27,7 @@ impl Batch<'_> {
         slot: Slot,
         key: &Key,
     ) -> rusqlite::Result<Option<LoadedHint>> {
-        let found = hint::verify(&self.engine.conn, target, slot, key)?;
-        self.count_touched(found.as_ref().map_or(0, |hint| hint.row.size.bytes));
-        Ok(found)
+        hint::verify(&self.engine.conn, target, slot, key, |bytes| self.count_stored(bytes))
     }
 
     pub(super) fn store_hint(

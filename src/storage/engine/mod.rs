@@ -12,6 +12,7 @@
 //!   that it failed to write, so a later successful sync proves nothing.
 
 mod ballots;
+mod commit_timer;
 pub(crate) mod drop_slots;
 pub(crate) mod expiry;
 mod hints;
@@ -33,6 +34,7 @@ use a3_ports::{
 };
 use a3_protocol::fallback::HandoffFloors;
 use a3_protocol::replica::{self, WriteRule};
+use a3_types::limits::VALUE_BYTES_CEILING;
 use a3_types::{Floor, Key, KeyChange, NodeNum, Record, Slot, SlotFloor, Token, TokenSeed};
 use rusqlite::{CachedStatement, Connection, params};
 
@@ -49,9 +51,11 @@ use super::index::saved_counters;
 use super::key_list::rebuild::fill_in_migration;
 use super::metrics::Metrics;
 use super::tables::floors::FloorTable;
+use super::tables::record::FoundRow;
 use super::tables::row::{self, LoadedRow, RecordColumns};
-use super::tables::{record, singletons, tokens};
+use super::tables::{record, register, singletons, tokens};
 use crate::OpenError;
+pub(crate) use commit_timer::CommitTimer;
 pub(crate) use mutation::{BatchTime, Mutation, MutationOutcome, to_mutation};
 
 /// One of the writer's transactions takes no further mutation once it has touched this many bytes.
@@ -67,6 +71,7 @@ pub struct Engine {
     pub(crate) cache: Arc<RecordCache>,
     change_log: Arc<ChangeLog>,
     pub(crate) commit_observer: Arc<OnceLock<Arc<dyn CommitObserver>>>,
+    pub(crate) commit_timer: Arc<CommitTimer>,
     /// The last schema cookie at which no addition by a user conflicted with our schema.
     checked_schema_cookie: Cell<i64>,
     node: NodeNum,
@@ -118,6 +123,7 @@ impl Engine {
             cache: Arc::new(RecordCache::new(0)),
             change_log: Arc::default(),
             commit_observer: Arc::default(),
+            commit_timer: Arc::default(),
             node,
             durability,
             hint_bytes_max,
@@ -369,8 +375,23 @@ impl<'e> Batch<'e> {
         })
     }
 
+    /// Call this before touching the bytes, because it extends the time that the commit may take.
     fn count_touched(&self, bytes: u64) {
-        self.touched_bytes.set(self.touched_bytes.get().saturating_add(bytes));
+        let total = self.touched_bytes.get().saturating_add(bytes);
+        self.touched_bytes.set(total);
+        self.engine.commit_timer.allow_for(total);
+    }
+
+    /// Counts an unverified size from the database. It is capped, or a damaged one could give the
+    /// commit so much time that a frozen disk would go unnoticed.
+    fn count_stored(&self, bytes: u64) {
+        self.count_touched(bytes.min(VALUE_BYTES_CEILING as u64));
+    }
+
+    /// Counts the large value in a key's register, which the caller is about to read or free.
+    fn count_register_value(&self, slot: Slot, key: &Key) -> rusqlite::Result<()> {
+        self.count_stored(register::large_value_len(&self.engine.conn, slot, key)?);
+        Ok(())
     }
 
     /// Whether the current mutation should leave its remaining rows to the next step.
@@ -378,11 +399,21 @@ impl<'e> Batch<'e> {
         self.touched_bytes.get() - self.touched_before_step >= STEP_BYTES_MAX
     }
 
+    /// Finds a key's row and counts it, because the caller is about to read its value.
+    fn find_record(&self, slot: Slot, key: &Key) -> rusqlite::Result<Option<FoundRow>> {
+        let found = record::find(&self.engine.conn, slot, key)?;
+        self.count_stored(found.as_ref().map_or(0, FoundRow::bytes));
+        Ok(found)
+    }
+
     /// Finds and verifies a key's row, which reads all of its value.
     fn verify_record(&self, slot: Slot, key: &Key) -> rusqlite::Result<Option<LoadedRow>> {
-        let found = record::verify(&self.engine.conn, slot, key)?;
-        self.count_touched(found.as_ref().map_or(0, |row| row.size.bytes));
-        Ok(found)
+        self.find_record(slot, key)?.map(|found| found.verify(&self.engine.conn, key)).transpose()
+    }
+
+    /// Like [`Self::verify_record`], but also returns a large value.
+    fn load_record(&self, slot: Slot, key: &Key) -> rusqlite::Result<Option<LoadedRow>> {
+        self.find_record(slot, key)?.map(|found| found.load(&self.engine.conn, key)).transpose()
     }
 
     fn apply(&mut self, mutation: &Mutation) -> rusqlite::Result<MutationOutcome> {

@@ -142,6 +142,7 @@ impl Batch<'_> {
         }
 
         if register.is_some_and(|(promised, results)| !age.must_keep(promised, results.as_ref())) {
+            self.count_register_value(slot, key)?;
             register::remove(conn, slot, key)?;
             dropped.registers += 1;
         }

@@ -106,6 +106,7 @@ impl Batch<'_> {
         let accepted = if is_same {
             state.with_record(Some(row.clone()))?
         } else {
+            self.count_accepted_value(slot, key, Some(&state))?;
             register::load_accepted(conn, slot, key, &state)?
         };
         let stub = stub::replace_if_redundant(
@@ -138,7 +139,7 @@ impl Batch<'_> {
         while rows < STEP_ROWS_MAX && !self.is_step_full() {
             let after = params![cursor.slot, cursor.key];
             let next = conn.prepare_cached(SELECT_NEXT_REGISTER)?.query_row(after, |row| {
-                self.count_touched(row.get::<_, u32>(2).unwrap_or(0).into());
+                self.count_stored(row.get::<_, u32>(2).unwrap_or(0).into());
                 Cursor::from_row(row)
             });
             // A damaged key can move the cursor backward, in which case we abandon the cleanup.
@@ -147,7 +148,7 @@ impl Batch<'_> {
 
             cursor = next;
             rows += 1;
-            self.count_touched(self.drop_legacy_register_value(&cursor)?);
+            self.drop_legacy_register_value(&cursor)?;
         }
 
         conn.execute("INSERT INTO old_copies VALUES (?1, ?2)", params![cursor.slot, cursor.key])?;
@@ -155,18 +156,17 @@ impl Batch<'_> {
     }
 
     /// Removes the value from the register at `cursor` if the key's record makes it redundant.
-    /// Returns the size of that record.
-    fn drop_legacy_register_value(&self, cursor: &Cursor) -> rusqlite::Result<u64> {
+    fn drop_legacy_register_value(&self, cursor: &Cursor) -> rusqlite::Result<()> {
         let conn = &self.engine.conn;
-        let Ok(slot) = u8::try_from(cursor.slot).map(Slot) else { return Ok(0) };
-        let Ok(key) = Key::new(cursor.key.clone()) else { return Ok(0) };
-        let Some(found) = record::load(conn, slot, &key)? else { return Ok(0) };
-        let Some(record) = found.record() else { return Ok(0) };
+        let Ok(slot) = u8::try_from(cursor.slot).map(Slot) else { return Ok(()) };
+        let Ok(key) = Key::new(cursor.key.clone()) else { return Ok(()) };
+        let Some(found) = self.load_record(slot, &key)? else { return Ok(()) };
+        let Some(record) = found.record() else { return Ok(()) };
 
         if let Some(id) = self.drop_redundant_register_value(slot, &key, record)? {
             row::delete_large_value(conn, id)?;
         }
-        Ok(found.size.bytes)
+        Ok(())
     }
 }
 

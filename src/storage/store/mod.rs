@@ -25,7 +25,7 @@ use super::checkpoint::Checkpointer;
 use super::database::connection::{self, Role};
 use super::database::open_error::OpenError;
 use super::disk_space::Disk;
-use super::engine::{Engine, Mutation, MutationOutcome};
+use super::engine::{CommitTimer, Engine, Mutation, MutationOutcome};
 use super::index::cache::RecordCache;
 use super::index::counters::Counters;
 use super::index::recount;
@@ -63,6 +63,7 @@ pub struct SqliteStore {
     result_log: Arc<ResultLog>,
     change_log: Arc<ChangeLog>,
     commit_observer: Arc<OnceLock<Arc<dyn CommitObserver>>>,
+    commit_timer: Arc<CommitTimer>,
     identity: Arc<Mutex<Identity>>,
     checkpointer: Arc<Checkpointer>,
     backups: Arc<Backups>,
@@ -157,6 +158,7 @@ impl SqliteStore {
             cache: engine.cache.clone(),
             result_log: engine.result_log.clone(),
             commit_observer: engine.commit_observer.clone(),
+            commit_timer: engine.commit_timer.clone(),
             change_log,
             identity: Arc::new(Mutex::new(identity)),
             checkpointer: Arc::new(checkpointer),

@@ -74,7 +74,7 @@ impl RecordStore for SqliteStore {
             is_full: self.status.is_full(),
             has_full_hints: self.counters.is_hint_storage_full(),
             has_few_descriptors: files::is_low_on_file_descriptors(),
-            commit_delay: self.status.commit_delay(),
+            commit_delay: self.commit_timer.delay(),
         }
     }
 

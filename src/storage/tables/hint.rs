@@ -46,15 +46,18 @@ pub(crate) fn load(
 }
 
 /// Like [`load`], but a value over 64 KiB is only verified, and is left empty in the record.
+/// `before_read` gets the size of the row before that value is read.
 pub(crate) fn verify(
     conn: &Connection,
     target: NodeNum,
     slot: Slot,
     key: &Key,
+    before_read: impl FnOnce(u64),
 ) -> rusqlite::Result<Option<LoadedHint>> {
     select(conn, target, slot, key, |columns| {
-        let row = FoundRow::from_row(columns, key)?.verify(conn, key)?;
-        LoadedHint::new(row, columns)
+        let found = FoundRow::from_row(columns, key)?;
+        before_read(found.bytes());
+        LoadedHint::new(found.verify(conn, key)?, columns)
     })
 }
 

@@ -98,6 +98,11 @@ impl FoundRow {
         Ok(found)
     }
 
+    /// Returns the unverified size of the row, including its large value.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.row.size.bytes
+    }
+
     /// Returns the unverified length of the value that [`Self::load`] will read.
     pub(crate) fn unread_bytes(&self) -> Option<usize> {
         self.unread_value.as_ref().map(|(info, _)| VALUE_BYTES_CEILING.min(info.bytes as usize))
@@ -116,7 +121,7 @@ impl FoundRow {
         Ok(LoadedRow { intact_row, ..self.row })
     }
 
-    pub(super) fn verify(self, conn: &Connection, key: &Key) -> rusqlite::Result<LoadedRow> {
+    pub(crate) fn verify(self, conn: &Connection, key: &Key) -> rusqlite::Result<LoadedRow> {
         let Some((info, id)) = self.unread_value else { return Ok(self.row) };
         let record = build_record(info, Bytes::new());
         let is_intact = large_value_matches_record(conn, id, key, &record)?;

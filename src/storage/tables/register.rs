@@ -171,6 +171,15 @@ pub(crate) fn load_head(
     Ok(RegisterHead::default())
 }
 
+/// Returns the unverified length of a register's large value, or 0 if it has none.
+pub(crate) fn large_value_len(conn: &Connection, slot: Slot, key: &Key) -> rusqlite::Result<u64> {
+    let sql = "SELECT large_bytes FROM registers WHERE slot = ?1 AND key = ?2";
+    let bytes = conn
+        .prepare_cached(sql)?
+        .query_row(params![slot.0, key.as_bytes()], |row| Ok(row.get::<_, u32>(0).unwrap_or(0)));
+    Ok(bytes.optional()?.unwrap_or(0).into())
+}
+
 /// Loads and verifies the record of an accepted state.
 pub(crate) fn load_accepted(
     conn: &Connection,

@@ -3,6 +3,7 @@
 mod additions;
 mod backup;
 mod changes;
+mod commit_time;
 mod damage;
 mod dropping;
 mod durability;
