@@ -61,8 +61,10 @@ def test_tombstones() -> None:
 
         # If the polls read every tombstone, they would reach the timeout and return short pages.
         polls = [workers.submit(node.ask, "GET", "/kv?prefix=queue/&limit=1") for _ in range(32)]
-        while not all(poll.done() for poll in polls):
+        while True:
             assert b"flags/dark-mode" in node.ask("GET", "/kv?prefix=flags/&limit=1").body
+            if all(poll.done() for poll in polls):
+                break
 
         found = sum(b"queue/job" in poll.result().body for poll in polls)
         check(found == len(polls), f"{found} of {len(polls)} polls found the job")
