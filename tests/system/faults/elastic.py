@@ -8,7 +8,7 @@ from cluster import Client, Cluster, Failed, Node, check, free_ports, path_of, s
 from load import store_many
 
 from .healing import in_step, name
-from .traffic import Traffic
+from .traffic import LEAVING, Traffic
 
 KEYS, KEYS_IN_CI = 20_000, 6_000
 # The number of keys that are deleted before the first change. They must not return.
@@ -202,6 +202,7 @@ def leaves(members, traffic):
         raise Failed("the change ended without n1")
     begin = time.monotonic()
     first.start().wait_ready(PATIENCE)
+    LEAVING.add(second)
     # The members that stay report the progress. The clients notice the change by themselves.
     code = second.exit_code(PATIENCE)
     say(f"  ok  n1 is back and n2 ended by itself with exit code {code} after "

@@ -33,6 +33,9 @@ PAUSE, SHUNNED = 0.05, 1
 # The maximum number of competing writes that other proposers may preempt at two nodes in a row. Two
 # nodes propose for one key only for moments.
 OUTBID_MAX = 5
+# The nodes that are about to exit because they leave. They get no second tries: a proposer's exit can
+# fail a write that another node forwarded, and a retry at that proposer would fail for the same reason.
+LEAVING = set()
 
 # A request as its client saw it, after one or two attempts. Times are monotonic seconds.
 Asked = namedtuple("Asked", "begin end kind tries fate strict")
@@ -105,7 +108,7 @@ class Roamer:
             wait_until("the killed nodes have ended", lambda: not DYING, 30)
             time.sleep(PAUSE)
             self.shunned[asked[0].name] = time.monotonic() + SHUNNED
-            asked.append(self.some(asked[0]))
+            asked.append(self.some(asked[0], *LEAVING))
             tried.append(self.at(asked[1], method, path, body, headers))
             answer = Second(*tried)
         strict = answer.headers.get("A3-Strict") != "false"
