@@ -4,7 +4,7 @@
 const { EventEmitter } = require("node:events");
 const { PendingWrites, clampTtl, hashIfTooLong } = require("./lib/adapters.js");
 const check = require("./lib/check.js");
-const { CLAIM_PREFIX, Deletion } = require("./lib/deletion.js");
+const { CLAIM_CONTENT_TYPE, Deletion } = require("./lib/deletion.js");
 const { StoreError } = require("./lib/errors.js");
 const { GatheredCalls, directTransport } = require("./lib/gather.js");
 const rest = require("./lib/rest.js");
@@ -219,7 +219,7 @@ class KeyvStore extends EventEmitter {
   async *iterator() {
     const prefix = this.#namespacePrefix;
     for await (const entry of this.#store.list(prefix)) {
-      if (!entry.key.startsWith(prefix + CLAIM_PREFIX)) yield pairOf(entry, prefix);
+      if (entry.contentType !== CLAIM_CONTENT_TYPE) yield pairOf(entry, prefix);
     }
   }
 

@@ -15,6 +15,8 @@ const { now } = require("./time.js");
 
 // The claims' keys follow the adapter's prefix, so that an access token for it covers them.
 const CLAIM_PREFIX = "~a3-claim/";
+// Distinguishes claims from an application's entries, whose keys may begin with anything.
+const CLAIM_CONTENT_TYPE = "application/vnd.a3.claim";
 // A claim must outlast every call that has read its version. In seconds.
 const CLAIM_TTL = 3600;
 // How many versions a call tries to delete, if other clients keep replacing the value.
@@ -74,7 +76,11 @@ class Claim {
   /** @param {string} key */
   #write(key) {
     // A retry would adopt the version of a rival's write if their values were equal.
-    return this.#calls.put(key, randomId(), { ttl: CLAIM_TTL, consistency: "quorum" });
+    return this.#calls.put(key, randomId(), {
+      ttl: CLAIM_TTL,
+      contentType: CLAIM_CONTENT_TYPE,
+      consistency: "quorum",
+    });
   }
 
   /** @param {string} key */
@@ -182,4 +188,4 @@ class Deletion {
   }
 }
 
-module.exports = { CLAIM_PREFIX, Deletion };
+module.exports = { CLAIM_CONTENT_TYPE, Deletion };

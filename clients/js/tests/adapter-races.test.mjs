@@ -110,6 +110,14 @@ test("a conditional delete loses to a claim, whose keys are hidden and expire", 
   assert.deepEqual((await collect(store.list(`${t.name}/`))).map(({ expiresAt }) => Boolean(expiresAt)), [true, true]);
 });
 
+test("iterator returns an application's key that looks like a claim's", async (t) => {
+  const cache = new KeyvStore({ store, prefix: `${t.name}/` });
+  const key = `~a3-claim/${"0".repeat(32)}/door`;
+  await cache.set(key, "mine");
+
+  assert.deepEqual(await collect(cache.iterator()), [[key, "mine"]]);
+});
+
 test("calls that start together go through the methods of a subclass", async () => {
   class Tenant extends Store {
     get(key, options) { return super.get(`tenant/${key}`, options); }
