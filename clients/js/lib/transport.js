@@ -22,7 +22,8 @@ const { Waiters } = require("./waiters.js");
  * @property {boolean} [stopsIfUncertain] Whether a write ends with the first attempt that may have
  *   been applied.
  * @property {AbortSignal} [signal]
- * @property {number} [firstNode] The node to try first.
+ * @property {{node?: number}} [affinity] The node to try first. It changes to whichever node
+ *   responds, for all the requests that share this object.
  * @property {(response: Response) => void} [onResponse] Called for every response, even errors.
  * @property {(seconds: number, error: StoreError) => void} [onRetry] Called with the duration and
  *   the error of a failed attempt. It may modify the request.
@@ -169,6 +170,7 @@ class Transport {
       if (abort.signal.aborted) throw abort.signal.reason;
 
       link.clock.learn(response.headers);
+      if (sendOptions.affinity) sendOptions.affinity.node = node;
       sendOptions.onResponse?.(response);
       if (!rest.isResult(request, response)) throw link.errorOf(response, attempt);
       request.inspect?.(response);
@@ -194,7 +196,7 @@ class Transport {
     try {
       for (let attempt = 0; attempt < 6 && !trace?.complete; attempt++) {
         await backoff(attempt);
-        trace = rest.jsonOf(await this.request(request, { firstNode: node }));
+        trace = rest.jsonOf(await this.request(request, { affinity: { node } }));
       }
     } catch (error) {
       this.warn("trace", `cannot get the trace: ${error}`);
@@ -220,7 +222,8 @@ class Transport {
           // A node may forward the write to an unresponsive one, but avoids it afterward. That
           // makes it worth trying the same node twice.
           const offset = step && 1 + ((step - 1) % Math.max(count - 1, 1));
-          return this.request(request, { signal, firstNode: (defaultNode + offset) % count });
+          const node = (defaultNode + offset) % count;
+          return this.request(request, { signal, affinity: { node } });
         }),
       );
     } finally {
@@ -319,7 +322,7 @@ class Transport {
       timeout = this.timeout,
       failFast = this.#failFast,
       signal,
-      firstNode,
+      affinity,
       onRetry,
     } = sendOptions;
     const { route, writtenKeys, blindMethod } = request;
@@ -358,7 +361,7 @@ class Transport {
             attemptTimeout,
             failFast,
             route,
-            firstNode,
+            firstNode: affinity?.node,
           });
           if (pendingPermit) attempts.checkTime(now());
 

@@ -105,18 +105,18 @@ class Watch {
    * @returns {AsyncGenerator<ReadResult | "synced">}
    */
   async *#changesAt(nodes, signal, hasSynced) {
-    /** @type {SendOptions} */
-    const sendOptions = { signal, onResponse: ({ node }) => (sendOptions.firstNode = node) };
-    this.#sendOptions = sendOptions;
+    /** @type {{node?: number}} */
+    const affinity = {};
+    this.#sendOptions = { signal, affinity };
     let isOpening = this.#isFromNow;
 
     for (let attempt = 0; !signal.aborted; await backoff(attempt++, signal)) {
-      let streamNode = (sendOptions.firstNode ??= nodes.defaultNode);
+      let streamNode = (affinity.node ??= nodes.defaultNode);
       try {
         let isSynced = this.cursor !== undefined;
         const path = target("/watch", { prefix: this.#prefix, cursor: this.cursor });
-        for await (const { node, events } of this.#transport.events(path, sendOptions)) {
-          streamNode = sendOptions.firstNode = node;
+        for await (const { node, events } of this.#transport.events(path, this.#sendOptions)) {
+          streamNode = affinity.node = node;
           hasSynced ||= this.#isResumed;
           if (!events.length) continue;
 
@@ -142,7 +142,7 @@ class Watch {
           this.#markFresh();
 
           // If reads had to fail over to another node, this node's events will be late too.
-          if (sendOptions.firstNode !== node) break;
+          if (affinity.node !== node) break;
         }
 
         // The stream has ended. Allow one second to reconnect before the watch counts as stale.
@@ -158,8 +158,7 @@ class Watch {
         else if (!hasSynced || !isTransient(error)) throw error;
       }
 
-      if (sendOptions.firstNode === streamNode)
-        sendOptions.firstNode = (streamNode + 1) % nodes.count;
+      if (affinity.node === streamNode) affinity.node = (streamNode + 1) % nodes.count;
     }
   }
 

@@ -39,7 +39,7 @@ def test_calls() -> None:
     install(SESSIONS, KEYV)
     for name in ("calls", "applications", "redirects", "listings", "large-values", "outcomes",
                  "last-attempt", "late-answers", "secured", "watch-cursors", "loaded-twice", "binary-keys", "lock-waits",
-                 "listing-levels", "proxies", "leftovers", "adapter-races", "retried-writes"):
+                 "listing-levels", "proxies", "leftovers", "adapter-races", "retried-writes", "watch-failover"):
         beside_cluster("node", "--test-reporter=spec", f"{name}.test.mjs")
 
 
