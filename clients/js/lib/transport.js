@@ -23,7 +23,7 @@ const { Waiters } = require("./waiters.js");
  *   been applied.
  * @property {AbortSignal} [signal]
  * @property {{node?: number}} [affinity] The node to try first. It changes to whichever node
- *   responds, for all the requests that share this object.
+ *   responds, even with an error, for all the requests that share this object.
  * @property {(response: Response) => void} [onResponse] Called for every response, even errors.
  * @property {(seconds: number, error: StoreError) => void} [onRetry] Called with the duration and
  *   the error of a failed attempt. It may modify the request.

@@ -29,7 +29,8 @@ async function fakeNode(t, keys, { isSlow }) {
     let body = "";
     for await (const chunk of request) body += chunk;
     node.batches++;
-    if (isSlow) await sleep(parseInt(searchParams.get("timeout")));
+    // Later batches fail at once, so that a client that keeps asking does not stall the test.
+    if (isSlow && node.batches === 1) await sleep(parseInt(searchParams.get("timeout")));
     response.setHeader("Content-Type", "application/json");
     response.end(JSON.stringify({ results: JSON.parse(body).ops.map(resultOf) }));
   });
