@@ -54,6 +54,7 @@ def check_answer(python: str, name: str, answer: pathlib.Path, directory: pathli
         assert set(re.findall(r"/\d-(\S+)\.svg", report)) == pictures, report
 
 
+@pytest.mark.alone  # The concurrent runs saturate two cores, so clients of other cases would time out.
 @pytest.mark.parametrize("name", FAILURES)
 def test_answers(name: str, tmp_path: pathlib.Path, options: argparse.Namespace) -> None:
     """The starter code and every wrong answer fail, and every correct answer passes, ten times in a row."""
