@@ -25,6 +25,8 @@ STOP_SECONDS = 10
 # The system connects clients until the listener closes. Some may therefore be connected after the node accepted the
 # last connection, and are reset. POSIX has no way to prevent this.
 NEVER_ACCEPTED_MAX = 2
+# A stopping node closes a new connection as idle if no request arrives within this many seconds.
+SHUTDOWN_IDLE_TIMEOUT = 0.1
 # The requests of wrk: one PUT in four, and GETs, over keys of its own.
 WRK = """
 local turn = 0
@@ -350,6 +352,7 @@ def busy(node, index, tally, going):
     """Asks one after the other until there is no connection to be had."""
     number = 0
     while True:
+        connecting_at = time.monotonic()
         try:
             raw = Raw(node)
         except ConnectionRefusedError:
@@ -367,7 +370,10 @@ def busy(node, index, tally, going):
                 sent = time.monotonic()
                 try:
                     raw.send(put_of(f"busy-{index}-{number % 20}", f"{number}"))
+                    was_idle = first and time.monotonic() - connecting_at > SHUTDOWN_IDLE_TIMEOUT
                     status, text = raw.answer()
+                    if was_idle and going[0] is not True and text == b" (the end)":
+                        return
                 except OSError as problem:
                     status, text = 0, repr(problem).encode()
                 if first and status == 0 and text.startswith(b"ConnectionResetError"):
